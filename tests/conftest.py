@@ -27,6 +27,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
+from decodiloco.process.launch import NVIDIA_DRIVER, VISIBLE_GPUS
 from decodiloco.process.signals import STOP_SIGNALS
 from tests.support.advised_commands import must_run
 from tests.support.connections import no_leaked_loops
@@ -76,6 +77,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "advice(*shapes): runs these commands of our messages")
     gc.set_threshold(50_000, 20, 100)  # with torch loaded, a full collection takes half a second
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    if not config.getoption("--real-devices") and Path(NVIDIA_DRIVER).exists():
+        os.environ[VISIBLE_GPUS] = ""  # the tests' scripts train on the CPU, and would be told so
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # tests talk only to their own servers
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each child process compiles our packages
     cache = os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="cache-")  # learners' disks

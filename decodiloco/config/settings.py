@@ -353,6 +353,9 @@ class ScriptConfig(ConfigTable):
     data: tuple[float, ...] = Field((), description="The fingerprint of its data.")
     has_average: bool = Field(False, description="Whether its `state` has a weight average.")
     counts_samples: bool = Field(False, description="Whether its tokens are samples, as images.")
+    has_estimated_end: bool = Field(
+        False, description="Whether it only created the run, so the first learner sets the end."
+    )
     schedules: tuple[int, ...] = Field((), description="The steps that its schedulers had made.")
     files: tuple[str, ...] = Field((), description="The digests of its command's files.")
     optimizers: tuple[str, ...] = Field((), description="Its optimizers' classes and settings.")

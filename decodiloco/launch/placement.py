@@ -11,18 +11,17 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
+from typing import NamedTuple
 
 from decodiloco.config import Config, HereConfig
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.training import HF_CPU_SEQUENCES
-from decodiloco.process.launch import GPU_MARK
+from decodiloco.process.launch import GPU_MARK, NVIDIA_DRIVER, VISIBLE_GPUS
 
-VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 VISIBLE_ROCM_GPUS = "HIP_VISIBLE_DEVICES"  # with this or ROCR's set, torch ignores CUDA's
 VISIBLE_XPUS = "ZE_AFFINITY_MASK"
 # Every GPU needs one of these: NVIDIA, a Jetson, AMD, Intel, and any GPU under WSL.
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dri", "/dev/dxg")
-NVIDIA_DRIVER = "/proc/driver/nvidia"  # it creates its device files at their first use
 
 
 def place_learners(
@@ -68,22 +67,56 @@ def script_variables(
     if "threads" in here.model_fields_set or (learners > 1 and "OMP_NUM_THREADS" not in os.environ):
         threads["OMP_NUM_THREADS"] = str(here.threads)  # as torchrun does
     setting = here.device if "device" in here.model_fields_set else "auto"
-    is_rocm = VISIBLE_ROCM_GPUS in os.environ or "ROCR_VISIBLE_DEVICES" in os.environ
-    names = [VISIBLE_ROCM_GPUS, VISIBLE_GPUS] if is_rocm else [VISIBLE_GPUS]
     if setting == "cpu":
-        return [threads | dict.fromkeys(names, "")] * learners
-    has_driver = any(Path(each).exists() for each in (*GPU_DRIVER_FILES, NVIDIA_DRIVER))
-    if setting == "auto" and (learners == 1 or not has_driver):
+        return [threads | first_gpus(0)] * learners
+    if setting == "auto" and (learners == 1 or not _may_have_gpus()):
         return [threads] * learners
+    gpus = _find_gpus(setting)
+    if not gpus.ids:
+        return [threads] * learners
+    shares = share_gpus(gpus.ids, learners, note)
+    return [threads | dict.fromkeys(gpus.variables, share) for share in shares]
+
+
+def first_gpus(count: int) -> dict[str, str]:
+    """The variables that let a command see only so many of the GPUs that this process sees."""
+    if not count:
+        return dict.fromkeys(_cuda_variables(), "")
+    gpus = _find_gpus("auto")
+    return dict.fromkeys(gpus.variables, ",".join(gpus.ids[:count]))
+
+
+class _Gpus(NamedTuple):
+    """Some GPUs of this machine."""
+
+    variables: list[str]  # those that select them for a new process
+    ids: list[str]  # as these variables name them
+
+
+def _find_gpus(setting: str) -> _Gpus:
+    """The GPUs of `here.device`, among those that are visible. Raises ConfigInvalid."""
     from decodiloco.learner.device_link import is_gpu  # torch takes seconds to load
     from decodiloco.training.devices import allowed_devices
 
-    if not (gpus := [each for each in allowed_devices(setting) if is_gpu(each)]):
-        return [threads] * learners
-    names = [VISIBLE_XPUS] if gpus[0].type == "xpu" else names
-    visible = os.environ.get(names[0], os.environ.get(names[-1], ""))
-    shares = share_gpus([each.index for each in gpus], visible, learners, note)
-    return [threads | dict.fromkeys(names, each) for each in shares]
+    devices = [device for device in allowed_devices(setting) if is_gpu(device)]
+    if not devices:
+        return _Gpus([], [])
+    variables = [VISIBLE_XPUS] if devices[0].type == "xpu" else _cuda_variables()
+    visible = os.environ.get(variables[0], os.environ.get(variables[-1], ""))
+    if not visible:
+        return _Gpus(variables, [str(device.index) for device in devices])
+    return _Gpus(variables, [visible.split(",")[device.index].strip() for device in devices])
+
+
+def _cuda_variables() -> list[str]:
+    """The variables that select the GPUs of NVIDIA or AMD; the one that counts most is first."""
+    is_rocm = VISIBLE_ROCM_GPUS in os.environ or "ROCR_VISIBLE_DEVICES" in os.environ
+    return [VISIBLE_ROCM_GPUS, VISIBLE_GPUS] if is_rocm else [VISIBLE_GPUS]
+
+
+def _may_have_gpus() -> bool:
+    """Whether any GPU's driver is loaded, which can be told without loading torch."""
+    return any(Path(path).exists() for path in (*GPU_DRIVER_FILES, NVIDIA_DRIVER))
 
 
 def shares_device(own: Mapping[str, str], placed: Iterable[Mapping[str, str]]) -> bool:
@@ -115,19 +148,15 @@ class GpuWatch:
             )
 
 
-def share_gpus(
-    numbers: list[int], visible: str, learners: int, note: Callable[[str], None]
-) -> list[str]:
-    """Equal shares. `numbers` count the GPUs in `visible`, if that names any."""
-    turns = cycle(visible.split(",")[n].strip() if visible else str(n) for n in numbers)
-    each, idle = divmod(len(numbers), learners)
-    shares = [",".join(islice(turns, max(1, each))) for _ in range(learners)]
-    note(
-        f"learners get the GPUs {' | '.join(shares)}"
-        + (f"; {idle} stay idle" * bool(each and idle))
-    )
-    if not each:
-        note(f"WARNING: {learners} learners share memory and speed; use --learners {len(numbers)}")
+def share_gpus(ids: list[str], learners: int, note: Callable[[str], None]) -> list[str]:
+    """Divides these GPUs equally, and returns each learner's as a list with commas."""
+    turns = cycle(ids)
+    per_learner, idle = divmod(len(ids), learners)
+    shares = [",".join(islice(turns, max(1, per_learner))) for _ in range(learners)]
+    idle_text = f"; {idle} stay idle" if per_learner and idle else ""
+    note(f"learners get the GPUs {' | '.join(shares)}{idle_text}")
+    if not per_learner:
+        note(f"WARNING: {learners} learners share memory and speed; use --learners {len(ids)}")
     return shares
 
 

@@ -7,12 +7,9 @@ what the run was created with; a checkpoint's `step` counts the run's merges.
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
-
-import torch
 
 from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.resolving import first_difference
@@ -35,13 +32,9 @@ from streams.events import RunOpened
 
 RunJob = Callable[[FetchCheckpointJob], Handle[LoadedState]]
 
-FINGERPRINT_LENGTH_MAX = 400  # the limit of the field in `LearnerJoined`
 # After this many unusable checkpoints the optimizer starts fresh. Each one may cost a download, and
 # `LearnerJoined` lists them all.
 PASSED_OVER_MAX = 8
-LEARNER_RULES = 1
-"""Version of the learner's behaviour that the tape does not record: clock, order of applying
-versions, built-in trainer. Retraining a tape is bit-exact only under the same version."""
 
 
 def as_config(config: Path | str | Config) -> Config:
@@ -154,37 +147,3 @@ def _try_restore(core: LearnerCore, job: FetchCheckpointJob, run_job: RunJob) ->
         return error.with_traceback(None)  # its frames hold the tensors
     core.restore_residuals(residuals)
     return None
-
-
-def fingerprint(device: torch.device, ranks: int = 1) -> str:
-    """Describes the environment in which training is bit-reproducible, in comma-separated fields.
-
-    Includes the processor model because libraries choose kernels and block sizes by it.
-    """
-    parts = (
-        platform.machine(),
-        platform.system(),
-        f"python {platform.python_version()}",
-        f"torch {torch.__version__}",
-        f"cpu {torch.backends.cpu.get_cpu_capability()}",
-        f"threads {torch.get_num_threads()}",
-        f"processor {_processor()}",
-        f"device {_device(device)}",
-        f"rules {LEARNER_RULES}",
-        *([f"ranks {ranks}"] if ranks > 1 else []),
-    )
-    return ", ".join(part.replace(",", "")[:80] for part in parts)[:FINGERPRINT_LENGTH_MAX]
-
-
-def _processor() -> str:
-    """The model name of this machine's CPU."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError:
-        lines = []
-    named = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
-    return (named[0] if named else platform.processor()) or "unknown"
-
-
-def _device(device: torch.device) -> str:
-    return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type

@@ -36,6 +36,7 @@ from decodiloco.learner import joining
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.disk import Disk, disk_name, open_disk
+from decodiloco.learner.fingerprint import fingerprint
 from decodiloco.learner.jobs import FetchCheckpointJob, FetchedVersion, FetchJob
 from decodiloco.learner.report_file import ReportFile
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
@@ -218,8 +219,8 @@ class LearnerRuntime:
         moments = self._restore_moments()
         if not self.core.state.closed:
             device = next(iter(tensors.parameters.values())).device
-            fingerprint = self.host.fingerprint or joining.fingerprint(device, tensors.ranks)
-            self._run(self.transport.join(fingerprint, moments))
+            machine = self.host.fingerprint or fingerprint(device, tensors.ranks)
+            self._run(self.transport.join(machine, moments))
         if not self.core.state.incarnation and not was_closed:
             self._load()  # the run was closed while this learner loaded or joined
 

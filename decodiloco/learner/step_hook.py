@@ -181,6 +181,12 @@ class LossReader:
         loss = local_tensor(loss)
         return self.read_late(loss) if is_gpu(loss.device) else float(loss)
 
+    def read_now(self, loss: float | torch.Tensor) -> float:
+        """This step's own loss, for which it waits."""
+        self._newest = float(local_tensor(loss) if isinstance(loss, torch.Tensor) else loss)
+        self._copying = None
+        return self._newest
+
     def read_late(self, loss: torch.Tensor) -> float:
         """Starts an asynchronous copy, and returns an earlier one. Only the first call waits."""
         if self._newest is None:

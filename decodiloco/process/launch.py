@@ -21,6 +21,8 @@ from streams.errors import UsageError
 PREFIX = "DECODILOCO_"
 HOLD_FILE_VARIABLE = f"{PREFIX}HOLD_FILE"
 HELD_POLL_SECONDS = 0.02  # for the planned return of a learner that is down; then: another look
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+NVIDIA_DRIVER = "/proc/driver/nvidia"  # it creates its device files only at their first use
 GPU_MARK = "gpu:"
 ARGUMENTS_MARK = "arguments:"
 FOLDER_MARK = "folder:"
@@ -162,3 +164,8 @@ def given_rank(environment: Mapping[str, str] = os.environ) -> str:
     if "LOCAL_RANK" not in environment:  # a scheduler's RANK alone may number whole learners
         return ""
     return environment.get("RANK", environment["LOCAL_RANK"])
+
+
+def are_gpus_hidden(environment: Mapping[str, str] = os.environ) -> bool:
+    """Whether the user or the launcher has chosen to show this process no GPU."""
+    return environment.get(VISIBLE_GPUS) in ("", "-1")

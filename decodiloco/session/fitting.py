@@ -92,8 +92,13 @@ def _optimizer_kind(optimizers: Sequence[Any], has_warmup: bool) -> OptimizerKin
     return "AdamW" if is_decoupled and any(group["weight_decay"] for group in groups) else "Adam"
 
 
-def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunConfig:
-    """The settings with which this script creates a run, where the config leaves them out."""
+def fitted_run(
+    run: RunConfig, trained: UserModel, length: ScriptLength, only_creates: bool = False
+) -> RunConfig:
+    """The settings with which this script creates a run, where the config leaves them out.
+
+    A script that `only_creates` the run may have other devices than its learners.
+    """
     specs = trained_tensors(trained.module).specs
     parameters = sum(math.prod(spec.shape) for spec in specs)
     rate = InnerRate(trained.optimizers).peak or 1.0
@@ -103,6 +108,7 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     values["script"]["counts_samples"] = length.counts_samples
     if length.tokens and run.end == EndConfig():
         values["end.tokens"] = length.tokens
+        values["script"]["has_estimated_end"] = only_creates
         if run.preset == "none" and "inner_steps" not in run.model_fields_set:
             most = values["adapt.inner_steps_max"] = run.adapt.inner_steps_max or INNER_STEPS_MAX
             values["inner_steps"] = min(most, _fitted_inner_steps(run, trained, length))

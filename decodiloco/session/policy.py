@@ -236,7 +236,7 @@ class SharedLength(OwnLength):
             self._tokens_remainder += batches * length.batch_tokens * self._rank_fraction
             tokens = int(self._tokens_remainder)
             self._tokens_remainder %= 1
-        if self.report.probe and self.report.probe.is_running:
+        if self.report.is_probing:
             synchronize(self._device)  # the CPU runs ahead of it
         if not length.steps:
             return tokens, None

@@ -28,6 +28,7 @@ from decodiloco.connect.guest import await_host
 from decodiloco.errors import ConfigDiffers, warn
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.hidden_packages import own_name
+from decodiloco.learner.fingerprint import use_deterministic_kernels
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.journal import JournaledMembership
 from decodiloco.learner.members import join_as_rank
@@ -43,11 +44,13 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.session.check.identity import ScriptIdentity, check_first_training, check_model
 from decodiloco.session.check.outside import mark_kept
 from decodiloco.session.check.run_comparison import compare_reference, compare_with_run
+from decodiloco.session.check.unused_gpu import warn_of_unused_gpu
 from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.fitting import allowed_batch, fitted_run, with_resumed_epochs
 from decodiloco.session.hang_watch import HangWatch
 from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.policy import SharedLength
+from decodiloco.session.run_end import correct_estimated_end
 from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
 from streams.subjects import check_name
@@ -93,6 +96,8 @@ def join_member(
     launch = Launch.read()
     launch.wait_for_first_learner()
     launch.wait_while_held()
+    if config.here.deterministic:
+        use_deterministic_kernels()
     mark_kept(trained.module, trained.masters.values())
     if ranks is not None:
         host = REAL_HOST if places is None else places.host
@@ -143,24 +148,24 @@ def join_script(
     learner, ranks = meet_ranks(config, learner, trained, places, group, rank_tokens)
     if ranks is not None:
         length = length._replace(batch_tokens=ranks.tokens)
-    run = config.run
-    if not config.here.fork_of:
-        run = with_defaults(fitted_run(run, trained, length), identity.settings())
-    run = with_defaults(run, defaults) if defaults else run
+    fitted = _fitted_config(config, trained, length, identity, launch, defaults or {})
     with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
-        fitted = config.model_copy(update={"run": run})
         create = partial(open_run, exist_ok=True) if launch.role == "opener" else ensure_run
         create(fitted, trained.module, places, group=group)
     if launch.role == "opener":  # it was started only to create the run
         identity.compare(check_model(config, trained, is_whole=ranks is None), launch)
         launch.mark("finished")
         raise SystemExit(0)
+    is_first_rank = ranks is None or not ranks.rank
+    if is_first_rank and places is None and not launch.learners:  # `up` has no separate opener
+        correct_estimated_end(config, length.tokens)
     member = join_member(config, learner, trained, places, ranks, JournaledMembership)
     if is_launched:
         _launched[:] = [(member, parameter)]
     length = _length_in_run(length, member, trained)
-    if ranks is None or not ranks.rank:
+    if is_first_rank:
         identity.compare(member.opened, launch)
+        warn_of_unused_gpu(config.here, trained.module)
         compare_reference(member.opened, (defaults or {}).get("reference_digest"))
         if not member.view.has_ended:
             compare_with_run(config, member, trained, length, may_set_end=places is None)
@@ -171,6 +176,24 @@ def join_script(
     if places is None and not member.view.has_ended:  # given places may have a virtual clock
         policy.hang_watch = HangWatch(member, config.here.hang_seconds, ranks)
     return policy
+
+
+def _fitted_config(
+    config: Config,
+    trained: UserModel,
+    length: ScriptLength,
+    identity: ScriptIdentity,
+    launch: Launch,
+    defaults: Mapping[str, Any],
+) -> Config:
+    """The config with which this script would create the run."""
+    run = config.run
+    if not config.here.fork_of:
+        run = fitted_run(run, trained, length, only_creates=launch.role == "opener")
+        run = with_defaults(run, identity.settings())
+    if defaults:
+        run = with_defaults(run, defaults)
+    return config.model_copy(update={"run": run})
 
 
 def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) -> SharedLength:

@@ -51,7 +51,7 @@ class StepReporter:
         factor = policy.rate_factor()
         report = StepReport(
             tokens=tokens,
-            loss=self._losses.read(loss),
+            loss=self._read(loss),
             cursor=cursor,
             leave=leave,
             lr_fraction=self._rate.fraction_of_peak(),
@@ -69,6 +69,11 @@ class StepReporter:
         self._warn_of_unread_rate()
         if self._watch is not None:
             self._watch.after_step()
+
+    def _read(self, loss: Loss) -> float:
+        """The loss to report. A GPU's comes late, except while it is compared with the rows."""
+        is_compared = isinstance(self._policy, SharedLength) and self._policy.report.is_probing
+        return self._losses.read_now(loss) if is_compared else self._losses.read(loss)
 
     def _report_shared(self, policy: SharedLength, report: StepReport) -> None:
         """Reports a step of a script whose length is divided, and moves its position on."""

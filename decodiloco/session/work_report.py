@@ -44,6 +44,11 @@ class WorkReport:
         self._rates: list[float] = []  # the lowest and the highest learning rate in that section
         self._last_rate = 0.0  # 0 until the scheduler is placed
 
+    @property
+    def is_probing(self) -> bool:
+        """Whether the current step counts for the `SizeProbe`."""
+        return self.probe is not None and self.probe.is_running
+
     def note_rate(self, progress: float, is_placed: bool) -> None:
         """Widens the range of learning rates of the current section by this step's.
 

@@ -286,8 +286,9 @@ def retrain(
     and may use a debugger. For the built-in trainer, each merge is recomputed too.
 
     If this machine has the recorded fingerprint (processor, versions, threads), all must match bit
-    for bit, or the command reports the first difference and exits 1. On another machine it only
-    measures the distance to the stored deltas, which proves nothing, and exits 0.
+    for bit, or the command reports the first difference and exits 1. On another machine, or for a
+    run on GPUs without `here.deterministic`, it only measures the distance to the stored deltas,
+    which proves nothing, and exits 0.
 
     A blob that differs is replaced by the stored one so that the rest can still be compared. If
     that is missing, the exit code is 1, or 3 if retention deleted it. On a synthetic tape nothing

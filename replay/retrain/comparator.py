@@ -113,9 +113,7 @@ class TapeComparator:
             stored.learner_step,
         )
         row.unexplained += not recomputed.is_fully_reported
-        self._result.add_difference(
-            difference, recomputed.is_fully_reported and not row.fingerprint_differences
-        )
+        self._result.add_difference(difference, recomputed.is_fully_reported and row.must_match)
         self._result.replaced_by_stored += recorded is not None
         return recorded
 
@@ -172,7 +170,7 @@ class TapeComparator:
     ) -> None:
         where = offer.learner, offer.learner_step, offer.fragment
         difference = RetrainDifference(position, description, *where)
-        self._result.add_difference(difference, not row.fingerprint_differences)
+        self._result.add_difference(difference, row.must_match)
 
     def _can_read(self, version: VersionName) -> bool:
         try:

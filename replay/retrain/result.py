@@ -18,8 +18,6 @@ from replay.tape.horizon import NO_HORIZON, BlobHorizon
 
 Arrays = Mapping[str, npt.NDArray[np.float32]]
 
-UNLABELLED_FIELDS = ("machine", "system")
-
 SYNTHETIC_VERDICT = "a synthetic tape has no stored deltas: nothing was compared or proved"
 
 
@@ -60,33 +58,6 @@ def delta_distance(actual: Arrays, recorded: Arrays) -> DeltaDistance:
     )
 
 
-def fingerprint_fields(fingerprint: str) -> dict[str, str]:
-    """Parses a fingerprint. The first two fields are bare values, the others "name value"."""
-    fields: dict[str, str] = {}
-    for index, part in enumerate(fingerprint.split(", ")):
-        name, _, value = part.partition(" ")
-        if index < len(UNLABELLED_FIELDS):
-            name, value = UNLABELLED_FIELDS[index], part
-        fields[name] = value
-    return fields
-
-
-def fingerprint_differences(actual: str, recorded: str) -> tuple[str, ...]:
-    """The fields in which two fingerprints differ, such as "torch 2.8.0 there, 2.9.1 here"."""
-    here, there = fingerprint_fields(actual), fingerprint_fields(recorded)
-    return tuple(
-        f"{name} {there.get(name, 'unknown')} there, {here.get(name, 'unknown')} here"
-        for name in sorted(here.keys() | there.keys())
-        if here.get(name) != there.get(name)
-    )
-
-
-def fingerprint_threads(fingerprint: str) -> int | None:
-    """The thread count in a fingerprint; None if it is missing or invalid."""
-    threads = fingerprint_fields(fingerprint).get("threads", "")
-    return int(threads) if threads.isdecimal() and 1 <= int(threads) <= 1024 else None
-
-
 @dataclass(slots=True)
 class ComparisonCount:
     """`unread` counts the blobs that differ and whose stored copy could not be read."""
@@ -105,7 +76,8 @@ class IncarnationResult:
     """The comparisons for one retrained incarnation.
 
     `random_only` counts checkpoints that differ only in RNG state. `unexplained` counts differing
-    checkpoints that may follow an unreported adoption.
+    checkpoints that may follow an unreported adoption. `has_varying_kernels` is set if it trained
+    on a GPU without deterministic kernels.
     """
 
     learner: str
@@ -118,6 +90,12 @@ class IncarnationResult:
     random_only: int = 0
     unexplained: int = 0
     distances: list[DeltaDistance] = field(default_factory=list)
+    has_varying_kernels: bool = False
+
+    @property
+    def must_match(self) -> bool:
+        """Whether a correct run gives the same bits here, so that a difference is a failure."""
+        return not (self.fingerprint_differences or self.has_varying_kernels)
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +153,11 @@ class RetrainResult:
         return tuple(sorted({name for row in rows for name in row.fingerprint_differences}))
 
     @property
+    def has_varying_kernels(self) -> bool:
+        """Whether any incarnation trained on a GPU without deterministic kernels."""
+        return any(row.has_varying_kernels for row in self.incarnations.values())
+
+    @property
     def unread(self) -> int:
         """The number of differing blobs whose stored copy could not be read."""
         return self.deltas.unread + self.checkpoints.unread + self.merges.unread
@@ -207,11 +190,16 @@ def verdict(result: RetrainResult) -> str:
         return f"DIFFERS: {format_difference(result.first_failure)}"
     if result.unread:
         return f"DIFFERS, and {result.unread} of the tape's blobs could not be read"
+    identical = f"{deltas.identical:,} of {deltas.compared:,} deltas are identical"
     if result.fingerprint_differences:
         return (
             "NOT A PROOF: this machine is not the one that was recorded "
-            f"({'; '.join(result.fingerprint_differences)}); "
-            f"{deltas.identical:,} of {deltas.compared:,} deltas are identical"
+            f"({'; '.join(result.fingerprint_differences)}); {identical}"
+        )
+    if result.has_varying_kernels:
+        return (
+            f"NOT A PROOF: the run's GPU kernels were not deterministic; {identical}. For a proof, "
+            "train with --set here.deterministic=true"
         )
     scope = _format_scope(result)
     if not deltas.compared:
@@ -284,7 +272,7 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
     if result.is_script and result.first_failure is not None:
         yield "possible causes: another script, other arguments or other data; a checkpoint of its"
         yield "own that it loads (move that away); a generator without a seed; or kernels that are"
-        yield "not deterministic (see torch.use_deterministic_algorithms)"
+        yield "not deterministic (train with --set here.deterministic=true)"
     elif not (result.ok or result.is_text_checked or result.is_script):
         yield "the tape has no digest of the training text; check that it is the right one (--data)"
     yield verdict(result)
@@ -301,6 +289,7 @@ def result_as_json(result: RetrainResult, seconds: float) -> Mapping[str, object
         "fingerprint": {
             "same": not result.fingerprint_differences and not result.synthetic,
             "differs": list(result.fingerprint_differences),
+            "varying_kernels": result.has_varying_kernels,
         },
         "events": result.events,
         "learners": [

@@ -15,7 +15,7 @@ import torch
 from decodiloco.config import RunConfig
 from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid
 from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.joining import fingerprint
+from decodiloco.learner.fingerprint import fingerprint
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.versions import VersionReader
 from decodiloco.process.progress import ReportProgress, ignore_progress
@@ -37,14 +37,13 @@ from replay.retrain.history import (
     read_history,
 )
 from replay.retrain.merged_model import RetrainedModel
-from replay.retrain.result import (
-    IncarnationResult,
-    RetrainResult,
-    ValidationLoss,
+from replay.retrain.recorded_machine import (
     fingerprint_differences,
     fingerprint_fields,
-    fingerprint_threads,
+    match_torch_settings,
+    restoring_torch_settings,
 )
+from replay.retrain.result import IncarnationResult, RetrainResult, ValidationLoss
 from replay.retrain.retrained_learner import (
     BuiltInWorkload,
     RecomputedCheckpoint,
@@ -192,11 +191,8 @@ def train_under_tape(
     history = read_history(records, opening, scope.learners)
     retraining = _Retraining(history, opening, store, workload)
     retraining.result.horizon = horizon_of(records)
-    threads = torch.get_num_threads()
-    try:
+    with restoring_torch_settings():
         retraining.run(records, scope, report_progress)
-    finally:
-        torch.set_num_threads(threads)
     return retraining.result
 
 
@@ -318,7 +314,7 @@ class _Retraining:
         row = IncarnationResult(incarnation.learner, incarnation.incarnation)
         self.result.incarnations[incarnation.incarnation] = row
         if not self.result.synthetic:
-            _set_threads(recorded)
+            match_torch_settings(recorded)
             row.fingerprint_differences = fingerprint_differences(
                 fingerprint(torch.device("cpu")), recorded
             )
@@ -348,7 +344,7 @@ class _Retraining:
     def _train_to(self, incarnation: int, step: int) -> None:
         learner, row = self._learners[incarnation], self.result.incarnations[incarnation]
         if not self.result.synthetic:
-            _set_threads(learner.incarnation.joined.fingerprint)
+            match_torch_settings(learner.incarnation.joined.fingerprint)
         before = learner.step
         for recomputed in learner.train_to(step):
             if isinstance(recomputed, RecomputedDelta):
@@ -416,13 +412,6 @@ class _Retraining:
         load_parameters(self._evaluated, self._opening.layout.join(self._model.tensors()))
         loss = self._workload.held_out_loss(self._evaluated)
         losses.append(ValidationLoss(step, self._tokens, loss))
-
-
-def _set_threads(recorded: str) -> None:
-    """Uses the recorded thread count, which affects floating-point results."""
-    threads = fingerprint_threads(recorded)
-    if threads is not None and threads != torch.get_num_threads():
-        torch.set_num_threads(threads)
 
 
 def check_reproducible(run: RunConfig) -> None:

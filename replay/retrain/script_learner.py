@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from decodiloco.errors import BlobMissing
 from decodiloco.learner.device_link import HostTensors
-from decodiloco.learner.joining import fingerprint
+from decodiloco.learner.fingerprint import fingerprint
 from decodiloco.learner.machine.residuals import (
     EncodedResidual,
     residuals_from_arrays,
@@ -32,7 +32,12 @@ from decodiloco.store.run.opening import Opening
 from replay.retrain.comparator import TapeComparator
 from replay.retrain.delta_encoder import DeltaEncoder
 from replay.retrain.history import StepBoundary, read_history
-from replay.retrain.result import IncarnationResult, RetrainResult, fingerprint_differences
+from replay.retrain.recorded_machine import (
+    fingerprint_differences,
+    had_varying_kernels,
+    match_torch_settings,
+)
+from replay.retrain.result import IncarnationResult, RetrainResult
 from replay.retrain.script_job import JobFolder, ScriptOutcome
 from replay.state.rebuild import read_opening
 from streams.envelope import Envelope
@@ -65,8 +70,14 @@ class ScriptLearner:
         self._encoder = DeltaEncoder(self.opening, self._history)
         self._checkpoint_residuals: dict[int, EncodedResidual] = {}
         device = next(iter(self.tensors.parameters.values())).device
-        others = fingerprint_differences(fingerprint(device), self.incarnation.joined.fingerprint)
-        self._row = IncarnationResult(self.incarnation.learner, job.incarnation, others)
+        recorded = self.incarnation.joined.fingerprint
+        match_torch_settings(recorded)
+        self._row = IncarnationResult(
+            self.incarnation.learner,
+            job.incarnation,
+            fingerprint_differences(fingerprint(device), recorded),
+            has_varying_kernels=had_varying_kernels(recorded),
+        )
         self._result = RetrainResult(self.opening.run.name)
         self._comparator = TapeComparator(self.opening, self._reader, self._result)
 

@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 
 from decodiloco.errors import BlobMissing
 from decodiloco.launch.command import named_files
+from decodiloco.launch.placement import first_gpus
 from decodiloco.launch.sandbox.opening import Sandbox, open_sandbox
 from decodiloco.launch.supervisor import ProcessFailed, how_it_ended
 from decodiloco.learner.journal import decode_journal
@@ -26,7 +27,8 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import key_of_checkpoint
 from replay.errors import BeyondHorizon
 from replay.retrain.history import IncarnationHistory, TrainingHistory, read_history
-from replay.retrain.result import RetrainResult, fingerprint_threads
+from replay.retrain.recorded_machine import fingerprint_gpus, fingerprint_threads
+from replay.retrain.result import RetrainResult
 from replay.retrain.retraining import RetrainScope, check_one_rank, checked_opening
 from replay.retrain.script_job import JobFolder, ScriptJob, ScriptOutcome
 from replay.state.rebuild import opening_event
@@ -136,12 +138,15 @@ def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
 def script_variables(
     incarnation: IncarnationHistory, folder: JobFolder, command: Sequence[str] = ()
 ) -> dict[str, str]:
-    """They make `decodiloco.join` in the command take the folder's job."""
+    """The variables that give the command the folder's job, and the learner's GPUs and threads."""
     role = next(decode_journal(bytes(incarnation.journal))).role
     launch = Launch(run=str(folder.path), learner=incarnation.learner, role=role, member=MEMBER)
     launch = replace(launch, files=shlex.join(named_files(command)))
-    threads = fingerprint_threads(incarnation.joined.fingerprint)
-    return launch.variables() | ({"OMP_NUM_THREADS": str(threads)} if threads else {})
+    recorded = incarnation.joined.fingerprint
+    variables = launch.variables() | first_gpus(fingerprint_gpus(recorded))
+    if threads := fingerprint_threads(recorded):
+        variables["OMP_NUM_THREADS"] = str(threads)
+    return variables
 
 
 def _checked(
@@ -175,4 +180,4 @@ def _add_outcome(result: RetrainResult, outcome: ScriptOutcome) -> None:
         raise BlobMissing(outcome.missing_blob)
     result.incarnations[row.incarnation] = row
     if outcome.first_difference is not None:
-        result.add_difference(outcome.first_difference, not row.fingerprint_differences)
+        result.add_difference(outcome.first_difference, row.must_match)

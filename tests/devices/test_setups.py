@@ -280,3 +280,20 @@ def test_a_batch_read_ahead_leaves_the_final_weights_whatever_writes_them(on_sim
     final, after_extra_step = on_sim(decay_by_hand_while_reading_ahead)
 
     assert after_extra_step == final
+
+
+def sum_losses(device):
+    cluster = MemoryCluster(learners_expected=2, inner_steps=64)  # no round changes its part
+    model = small_model().to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-9)
+    length = {"data": DataLoader(torch.ones(800, 4), 8), "epochs": 1, "split_batches": True}
+    with cluster.syncer(), join(cluster, model, optimizer, **length) as session:
+        batches = next(iter(session.epochs()))[1]
+        with pytest.warns(RuntimeWarning, match="a sum over the batch"):
+            for batch in islice(batches, 16):
+                step(optimizer)
+                session.step(loss=batch.to(device).sum())
+
+
+def test_a_summed_loss_is_named_although_a_gpus_losses_come_late(on_devices):
+    on_devices(sum_losses)

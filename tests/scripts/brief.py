@@ -15,6 +15,7 @@ def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--decay", type=float, default=0.0)
     parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--gpus", type=int, default=1, help="a trainer's batch grows with them")
     parser.add_argument("--warns", action="store_true")
     parser.add_argument("--exits", help="this learner, once the file `exit` exists")
     parser.add_argument("--fails", help="this learner, for good")
@@ -23,7 +24,7 @@ def main():
     model = torch.nn.Linear(8, 8)
     optimizer = torch.optim.AdamW(model.parameters(), weight_decay=options.decay)
     session = decodiloco.join(
-        model=model, optimizer=optimizer, steps=options.steps, tokens_per_step=4
+        model=model, optimizer=optimizer, steps=options.steps, tokens_per_step=4 * options.gpus
     )
     print("is main:", session.is_main, flush=True)
     if options.warns:

@@ -12,7 +12,7 @@ import pytest
 from streams.nats.server import NatsServer
 from tests.contract.test_regions import hub_and_region
 from tests.scripts.test_launcher import SCRIPT, succeeded
-from tests.support.forked import ForkedProcess, decodiloco
+from tests.support.forked import ForkedProcess, decodiloco, json_output, replay
 from tests.support.progress import Progress
 from tests.tidy.repository import ROOT
 
@@ -98,6 +98,24 @@ def test_another_learner_saves_the_files_of_a_main_learner_that_never_returns(st
 
     assert (a.wait(), b.wait(200)) == (130, 0), text_of("b.log")
     assert text_of("main.txt") == "b\n"
+
+
+@pytest.mark.usefixtures("_server")
+@pytest.mark.parametrize(
+    ("given", "samples"),
+    [((), 800), pytest.param(("--set", "end.tokens=3200"), 3200, marks=pytest.mark.exhaustive)],
+)
+def test_the_first_learner_corrects_a_length_that_open_has_estimated(start, given, samples):
+    script = "--", sys.executable, "-m", "tests.scripts.brief"
+    succeeded(decodiloco("open", *given, *script, "--gpus", 4))
+    start("syncer", "syncer", "--id", "s")
+
+    learners = [start(id_, "learner", "--id", id_, *script) for id_ in "ab"]
+
+    assert [learner.wait(200) for learner in learners] == [0, 0]
+    merged = json_output(replay("state", "run.toml", "--json"))["tokens"]
+    assert 0.5 * samples < merged < 2 * samples  # the other length is four times off
+    assert ("the run's length applies" in text_of("a.log") + text_of("b.log")) == bool(given)
 
 
 @pytest.mark.usefixtures("_server")

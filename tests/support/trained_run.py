@@ -11,6 +11,7 @@ from decodiloco.config import RunConfig
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.learner import joining
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.fingerprint import fingerprint as fingerprint_of
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.gpt import Gpt, build_gpt
 from decodiloco.training.optimizer import build_optimizer
@@ -84,7 +85,7 @@ class TrainedRun(SteppedRun):
         moments = joining.load_moments(core, lambda job: job.run_on(self.store))
         assert not moments.passed_over
         self.cores.append(core)
-        fingerprint = joining.fingerprint(torch.device("cpu"))
+        fingerprint = fingerprint_of(torch.device("cpu"))
         assert self.admit(core.join_message("home", fingerprint, moments)), self.complaints
         assert core.state.joined is not None
         settings = self.run.training

@@ -11,6 +11,7 @@ import ctypes
 import os
 import shutil
 import struct
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -41,7 +42,6 @@ class FolderCopy:
         self._scratch = writable[0]
         self._copy = root / "copy"
         self._folder = self._copy / original.relative_to(original.anchor)
-        (root / "tmp").mkdir()
         written = _changed_paths(original, run_seconds - 3600 * LOADING_HOURS, self._scratch)
         # A script that is a link would find the original folder by its `__file__`.
         copied = {original, *written, *map(Path, named_files(command))}
@@ -51,9 +51,12 @@ class FolderCopy:
         self._copied_seconds = self._copy.stat().st_mtime
         words = [word.replace(f"{original}/", f"{self._folder}/") for word in command[1:]]
         self.command = [command[0], *words]
-        self.variables = {"PWD": str(self._folder), "TMPDIR": str(root / "tmp")}
+        # Not below `root`: a loader's workers put sockets there, whose paths may have 104 bytes.
+        self._temporary = tempfile.TemporaryDirectory(prefix="", ignore_cleanup_errors=True)
+        self.variables = {"PWD": str(self._folder), "TMPDIR": self._temporary.name}
         devices = [path for path in Path("/dev").iterdir() if not original.is_relative_to(path)]
-        self._ruleset = _allow_only([*writable, Path("/proc"), *devices])
+        allowed = [*writable, Path(self._temporary.name), Path("/proc"), *devices]
+        self._ruleset = _allow_only(allowed)
 
     @property
     def denies_writes(self) -> bool:
@@ -76,6 +79,7 @@ class FolderCopy:
         return {self.original(path): path for path in changed if path.is_file()}
 
     def close(self) -> None:
+        self._temporary.cleanup()
         if self._ruleset is not None:
             os.close(self._ruleset)
 

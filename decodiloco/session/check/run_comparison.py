@@ -14,17 +14,13 @@ from torch import nn
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import changed_settings
 from decodiloco.config.settings import EndConfig
-from decodiloco.connect.close import may_steer, random_incarnation
-from decodiloco.connect.run_connection import RunAddress, connect_run
 from decodiloco.errors import warn
 from decodiloco.health.script_differences import SAME_DATA, data_difference
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.membership import Member
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.process.network_thread import run_blocking
-from decodiloco.session.machine.length import SAME_LENGTH_FRACTION, ScriptLength
-from streams.event_parts import ChangedSetting
-from streams.events import SettingsChanged
+from decodiloco.session.machine.length import ScriptLength
+from decodiloco.session.run_end import is_other_end, propose_end
 
 
 def compare_with_run(
@@ -36,7 +32,7 @@ def compare_with_run(
     """
     run = changed_settings(member.opened, member.view.changed)
     lacks_end = member.view.progress is None and length.tokens and not run.is_scripted
-    if lacks_end and may_set_end and run_blocking(_propose_end(config, length.tokens)):
+    if lacks_end and may_set_end and propose_end(config, length.tokens):
         run = run.model_copy(update={"end": EndConfig(tokens=length.tokens)})
     # After a restart, the rate may be a decayed one from a checkpoint.
     _compare_end_and_rate(
@@ -89,14 +85,17 @@ def _compare_end_and_rate(run: RunConfig, length: ScriptLength, rate: float) -> 
             f"run {run.name} has no end, so this script trains until `decodiloco close`; give it "
             "one with `decodiloco set RUN end.tokens=N`"
         )
-    elif tokens and _is_other_end(end, tokens):
+    elif tokens and is_other_end(end, tokens):
         own = _length_text(length, tokens)
         ends = [f"{end.steps:,} merges"] if end.steps else []
         ends += [f"about {_length_text(length, end.tokens)}"] if end.tokens else []
-        warn(
+        message = (
             f"this script would train {own}, but run {run.name} ends after {' or '.join(ends)}; "
             "the run's length applies, and the script's epochs and schedule are fitted to it"
         )
+        if run.script.has_estimated_end:
+            message += f". For this script's length: `decodiloco set RUN end.tokens={tokens}`"
+        warn(message)
     if creator_rate and rate and not math.isclose(rate, creator_rate):
         warn(
             f"this script's learning rate is {rate:g}, but that of the script which created run "
@@ -117,27 +116,3 @@ def _length_text(length: ScriptLength, tokens: int) -> str:
         return f"{epochs:,g} epoch{'' if epochs == 1 else 's'}"
     steps = length.steps // length.accumulation_steps if length.has_epochs else length.steps
     return f"{round(steps * stretch):,} steps"
-
-
-def _is_other_end(end: EndConfig, tokens: int) -> bool:
-    """Whether the run ends by a number of merges, or at clearly other than these `tokens`."""
-    return bool(end.steps) or abs((end.tokens or tokens) / tokens - 1) > SAME_LENGTH_FRACTION
-
-
-async def _propose_end(config: Config, tokens: int) -> bool:
-    """Asks a run that was created by hand to end at `tokens`. False if this key may not."""
-    here = config.here
-    if not may_steer(here):
-        return False
-    address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
-    async with connect_run(address, "script") as connection:
-        change = SettingsChanged(
-            speaker="script",
-            round=0,
-            values=(ChangedSetting(key="end.tokens", value=str(tokens)),),
-            reason="the length of the script",
-            life=random_incarnation(),
-            said=1,
-        )
-        await connection.inbox.send(change)
-    return True

@@ -14,15 +14,15 @@ import torch
 from torch import nn
 
 from decodiloco.errors import BlobMissing
-from decodiloco.learner.joining import fingerprint
+from decodiloco.learner.fingerprint import fingerprint
 from decodiloco.protocol.machine import fold
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import Part
 from decodiloco.training.text.corpus import Corpus
 from replay.errors import Differs
+from replay.retrain.recorded_machine import fingerprint_fields
 from replay.retrain.result import (
     RetrainResult,
-    fingerprint_fields,
     report_lines,
     result_as_json,
     verdict,

@@ -13,14 +13,13 @@ from decodiloco.learner.machine.state import RunClock
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.retrain.history import AdoptedVersion, BatchSizes, TrainingHistory, read_history
+from replay.retrain.recorded_machine import fingerprint_differences, fingerprint_threads
 from replay.retrain.result import (
     ComparisonCount,
     DeltaDistance,
     IncarnationResult,
     RetrainResult,
     delta_distance,
-    fingerprint_differences,
-    fingerprint_threads,
     report_lines,
     result_as_json,
     verdict,

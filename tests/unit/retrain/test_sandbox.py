@@ -2,6 +2,7 @@
 
 import os
 import sys
+import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -123,3 +124,13 @@ class TestWithoutOverlay:
         monkeypatch.setattr(folder_copy, "CREATE_RULESET", 9999)
 
         assert run_in_copy("echo > out/best.pt") == (0, [opening.NO_OVERLAY, opening.NO_LANDLOCK])
+
+
+@pytest.mark.usefixtures("_without_overlay")
+def test_a_socket_in_the_temporary_folder_has_a_path_that_macos_allows(capfd):
+    status, _ = run_in_copy('touch "$TMPDIR/file" && echo "$TMPDIR"')
+
+    folder = capfd.readouterr().out.strip()
+    assert status == 0 and not Path(folder).exists()
+    # macOS's own has 48 characters, torch adds 34, and 104 are allowed.
+    assert len(folder) - len(tempfile.gettempdir()) < 104 - 48 - 34
