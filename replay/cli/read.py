@@ -31,7 +31,7 @@ from replay.cli.verify import follow
 from streams.errors import UsageError
 
 if TYPE_CHECKING:
-    from replay.state.rebuild import StateAt
+    from replay.state.rebuilt_state import StateAt
 
 
 def record(

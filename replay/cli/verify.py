@@ -111,13 +111,9 @@ def _verify_once(
     from decodiloco.process.resources import usable_cores
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
-    from replay.verify.verification import (
-        VerificationResult,
-        check_parent,
-        report_lines,
-        result_as_json,
-        verify_run,
-    )
+    from replay.verify.fork_parent import check_parent
+    from replay.verify.report import report_lines, result_as_json
+    from replay.verify.verification import VerificationResult, verify_run
 
     try:
         source = find_source(*places)

@@ -27,7 +27,8 @@ from decodiloco.training.export.model import (
     encode_json,
 )
 from replay.errors import BeyondHorizon, NotExportable, NotReached
-from replay.state.rebuild import StateAt, read_run
+from replay.state.rebuild import read_run
+from replay.state.rebuilt_state import StateAt
 from replay.state.weights_file import save_weights
 from replay.tape.source import TapeSource
 from streams.events import EvaluationReported

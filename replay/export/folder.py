@@ -87,7 +87,8 @@ def write_model(
         assert ".." not in Path(name).parts and not Path(name).is_absolute(), name
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_bytes(payload)
-    done, total = count(1), len(model.tensors)
+    done = count(1)
+    total = len(model.tensors)
     for name, shard in shards.items():
         write_weights(folder / name, shard, origin, lambda: report_progress(next(done), total))
     return sorted([*files, *shards])

@@ -15,7 +15,7 @@ from decodiloco.training.export.transformers_model import Trained, transformers_
 from decodiloco.training.lora import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable
-from replay.state.rebuild import StateAt
+from replay.state.rebuilt_state import StateAt
 
 PEFT_PREFIX = "base_model.model."  # before the names of the base model
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from decodiloco.protocol.rounds import deltas_for_round
 from decodiloco.protocol.state import FragmentVersion, Learner, PendingDelta, Round, RunState
-from replay.state.rebuild import StateAt
+from replay.state.rebuilt_state import StateAt
 from streams.manifest import Manifest
 
 Fields = dict[str, object]
 
 
 def state_as_json(rebuilt: StateAt) -> Fields:
-    """`snapshot` is there only where the fold began with one."""
+    """The fields of `replay state --json`; `snapshot` only if the fold began with one."""
     state = rebuilt.run_state
     learners = [state.learners[name] for name in sorted(state.learners)]
     return {
@@ -24,11 +24,14 @@ def state_as_json(rebuilt: StateAt) -> Fields:
         "leader": state.leader,
         "fence": state.fence,
         "quorum": state.quorum,
-        "fragments": [_fragment(each) for each in state.fragments],
-        "learners": [_learner(each) for each in learners],
+        "fragments": [_fragment(version) for version in state.fragments],
+        "learners": [_learner(learner) for learner in learners],
         "rounds": [_round(state, state.rounds[number]) for number in sorted(state.rounds)],
-        "deltas": [_delta(each) for each in state.offers.values()],
-        "vector_clock": {each.id: [x.merged_step for x in each.accounts] for each in learners},
+        "deltas": [_delta(delta) for delta in state.offers.values()],
+        "vector_clock": {
+            learner.id: [account.merged_step for account in learner.accounts]
+            for learner in learners
+        },
     }
 
 
@@ -58,7 +61,7 @@ def _learner(learner: Learner) -> Fields:
 
 
 def _round(state: RunState, round_: Round) -> Fields:
-    answers = [each.position for each in deltas_for_round(state, round_)]
+    answers = [delta.position for delta in deltas_for_round(state, round_)]
     return {
         "round": round_.number,
         "fragment": round_.fragment,

@@ -73,10 +73,12 @@ def check_tensor_header(store: BlobStore, key: str, manifest: Manifest, position
 
 def check_layout(blob: TensorBlob, tensors: Sequence[LayoutTensor]) -> None:
     """Raises BlobCorrupt unless a blob holds these tensors in order, apart from outer state."""
-    own = {each.name for each in tensors}
-    names = (name for name in blob.names if name in own or not name.startswith(STATE_PREFIX))
+    layout_names = {tensor.name for tensor in tensors}
+    names = (
+        name for name in blob.names if name in layout_names or not name.startswith(STATE_PREFIX)
+    )
     found = tuple((name, blob.shape(name)) for name in names)
-    if blob.codec == RAW or found != tuple((each.name, each.shape) for each in tensors):
+    if blob.codec == RAW or found != tuple((tensor.name, tensor.shape) for tensor in tensors):
         raise BlobCorrupt(f"blob {blob.key}: it does not hold the tensors of the run's layout")
 
 
@@ -112,21 +114,25 @@ def describe_blob_difference(
     The first of several parts is a header. It is skipped: its digests differ with any other byte.
     """
     _check_size(store, key, manifest, None)
-    header, rest = (parts[:1], parts[1:]) if len(parts) > 1 else ((), parts)
+    header_parts = 1 if len(parts) > 1 else 0
+    header = parts[:header_parts]
+    rest = parts[header_parts:]
     start = sum(memoryview(part).nbytes for part in header)
     size = start + sum(memoryview(part).nbytes for part in rest)
     if manifest.bytes != size:
         return f"the stored blob has {manifest.bytes:,} bytes, the recomputed one {size:,}"
-    count, first, offset = 0, -1, start
+    differing_bytes = 0
+    first_offset = -1
+    offset = start
     for part in _split(rest):
         stored = np.frombuffer(store.read(key, offset, offset + part.nbytes), np.uint8)
         differing = np.flatnonzero(stored != np.frombuffer(part, np.uint8))
-        if differing.size and first < 0:
-            first = offset + int(differing[0])
-        count += int(differing.size)
+        if differing.size and first_offset < 0:
+            first_offset = offset + int(differing[0])
+        differing_bytes += int(differing.size)
         offset += part.nbytes
-    text = f"{count:,} of {size - start:,} bytes after the stored blob's header differ"
-    return text + (f", the first at byte {first:,}" if count else "")
+    text = f"{differing_bytes:,} of {size - start:,} bytes after the stored blob's header differ"
+    return text + (f", the first at byte {first_offset:,}" if differing_bytes else "")
 
 
 def _check_size(store: BlobStore, key: str, manifest: Manifest, position: int | None) -> None:
@@ -146,11 +152,12 @@ def _split(parts: Sequence[Part]) -> Iterator[memoryview]:
             yield view[start : start + READ_BYTES]
 
 
-def first_difference(one: Part, other: Part) -> int | None:
+def first_difference(left: Part, right: Part) -> int | None:
     """Offset of the first byte that differs. NumPy compares much faster than memoryview."""
-    ours, theirs = (np.frombuffer(each, np.uint8) for each in (one, other))
-    for start in range(0, len(ours), COMPARE_BYTES):
+    left_bytes = np.frombuffer(left, np.uint8)
+    right_bytes = np.frombuffer(right, np.uint8)
+    for start in range(0, len(left_bytes), COMPARE_BYTES):
         piece = slice(start, start + COMPARE_BYTES)
-        if not np.array_equal(ours[piece], theirs[piece]):
-            return start + int(np.flatnonzero(ours[piece] != theirs[piece])[0])
+        if not np.array_equal(left_bytes[piece], right_bytes[piece]):
+            return start + int(np.flatnonzero(left_bytes[piece] != right_bytes[piece])[0])
     return None

@@ -80,6 +80,7 @@ def _check_versions(state: RunState, event: LearnerJoined, position: int) -> Non
 
 
 def _check_digest(state: RunState, event: FragmentMerged, position: int) -> None:
+    """Raises Differs unless the state before a merge has the digest that the syncer recorded."""
     found = state_digest(state)
     if found != event.state_digest:
         raise Differs(

@@ -14,7 +14,10 @@ from streams.events import RunOpened
 
 
 def faults_of(place: str, notify: Notify) -> RecordedFaults:
-    """Checks the whole chain. The tape of a killed run, which has no seal, gets a note."""
+    """The faults that a recorded run went through, read from its checked tape.
+
+    The tape of a killed run, which has no seal, gets a note.
+    """
     source = find_source(place)
     records = iter(SinglePass(source, ignore_progress, notify))
     first = next(records, None)
@@ -26,7 +29,7 @@ def faults_of(place: str, notify: Notify) -> RecordedFaults:
 
 
 def _planned_run(source: TapeSource, opened: RunOpened) -> RunConfig | None:
-    """None without the store. The tape of a finished run shows its length nearly as well."""
+    """The run's settings, or None without its store: the tape shows its length nearly as well."""
     try:
         with closing(source.open_store(opened)) as store:
             return read_opening(store, opened).run

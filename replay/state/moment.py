@@ -64,10 +64,12 @@ class Moment:
         if self.position is not None:
             return min(self.position, last)
         wanted = self.step if self.fragment is None else self.version
-        if wanted is None or (self.fragment or 0) >= fragments:
+        is_unknown_fragment = (self.fragment or 0) >= fragments
+        if wanted is None or is_unknown_fragment:
             return last
 
         def reached(position: int) -> int:
+            """The number of merges, or the fragment's version, at a position."""
             for envelope in reader.read_backwards(FragmentMerged.kind, position):
                 event = envelope.event
                 assert isinstance(event, FragmentMerged)
@@ -86,9 +88,9 @@ END = Moment()
 def parse_moment(
     position: int | None, step: int | None, fragment: int | None, version: int | None
 ) -> Moment:
-    """Raises NotReached for an invalid combination of arguments."""
+    """The moment that the arguments name. Raises NotReached for an invalid combination."""
     if (fragment is None) != (version is None):
         raise NotReached("give both --fragment and --version, or neither")
-    if sum(each is not None for each in (position, step, fragment)) > 1:
+    if sum(argument is not None for argument in (position, step, fragment)) > 1:
         raise NotReached("give a position, a merge or a fragment's version: only one of them")
     return Moment(position, step, fragment, version)

@@ -12,7 +12,7 @@ from replay.tape.source import TAPE_NAME, find_source
 
 
 def read_stopped_run(place: str, store_endpoint: str | None, notify: Notify) -> StoredRun | None:
-    """None if the place has no tape file, or if its server has the run."""
+    """Reads a stopped run from its tape file. None if it has none, or if its server has the run."""
     path = Path(place)
     folder = path.parent if path.suffix == ".toml" else path
     tape = path if path.suffix == ".tape" else folder / TAPE_NAME

@@ -18,7 +18,8 @@ def write_weights(
     on_tensor: Callable[[], None] = lambda: None,
 ) -> None:
     """Writes one file, with `origin` in its metadata. Raises OSError."""
-    tensors = sorted(tensors, key=lambda tensor: -DTYPES[tensor.dtype][1])  # keeps each aligned
+    # The widest elements come first, which keeps every tensor aligned.
+    tensors = sorted(tensors, key=_element_bytes, reverse=True)
     with path.open("wb") as file:
         file.write(_header(tensors, origin))
         for tensor in tensors:
@@ -35,14 +36,21 @@ def save_weights(path: Path, tensors: Sequence[LazyTensor], origin: Mapping[str,
         write_weights(temporary, tensors, origin)
 
 
+def _element_bytes(tensor: LazyTensor) -> int:
+    _, size_bytes = DTYPES[tensor.dtype]
+    return size_bytes
+
+
 def _header(tensors: Sequence[LazyTensor], origin: Mapping[str, object]) -> bytes:
+    """The safetensors header: its length, then JSON with each tensor's type, shape and range."""
     metadata = {"format": "pt", "decodiloco": json.dumps(origin)}  # transformers 4 needs `format`
     entries: dict[str, object] = {"__metadata__": metadata}
     start = 0
     for tensor in tensors:
         assert tensor.name not in entries, tensor.name
+        stored_dtype, _ = DTYPES[tensor.dtype]
         entries[tensor.name] = {
-            "dtype": DTYPES[tensor.dtype][0],
+            "dtype": stored_dtype,
             "shape": tensor.shape,
             "data_offsets": (start, start + tensor.size_bytes),
         }

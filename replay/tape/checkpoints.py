@@ -24,16 +24,17 @@ class DeletedCheckpoints:
         self._lock = threading.Lock()
 
     def observe(self, envelope: Envelope) -> None:
-        """Takes the records of a first pass over the tape, if there is one."""
+        """Notes a learner's checkpoint, or the run's close, during a first pass over the tape."""
         event = envelope.event
         if type(event) is CheckpointStored:
             self._positions.setdefault(event.learner, []).append(envelope.position)
-        self._is_closed |= type(event) is RunClosed
+        if type(event) is RunClosed:
+            self._is_closed = True
 
     def accept(
         self, store: BlobStore, run: RunConfig, event: CheckpointStored, position: int
     ) -> bool:
-        """Whether retention explains that this checkpoint is missing.
+        """Whether retention explains that this checkpoint is missing; if so, it is counted.
 
         The tape of a closed run decides alone. An open run may be ahead of the tape that was read.
         """
@@ -42,8 +43,9 @@ class DeletedCheckpoints:
         is_deleted = 0 < keep < len(positions) and position < positions[-keep]
         if not is_deleted and not self._is_closed:
             is_deleted = is_superseded_in(store, run, event)
-        with self._lock:
-            self.count += is_deleted
+        if is_deleted:
+            with self._lock:
+                self.count += 1
         return is_deleted
 
 
@@ -57,8 +59,10 @@ def is_superseded_in(store: BlobStore, run: RunConfig, event: Event) -> bool:
 
 
 def may_be_replaced(store: BlobStore, run: RunConfig, event: VersionStored) -> bool:
-    """Whether it is no lasting version, and the store has a later one of its fragment."""
-    if (event.version + event.fragment) % (LASTING_EVERY * run.store_every_versions) == 0:
+    """Whether retention may have deleted a stored version because a later one replaced it."""
+    lasting_period = LASTING_EVERY * run.store_every_versions
+    is_kept_for_good = (event.version + event.fragment) % lasting_period == 0
+    if is_kept_for_good:
         return False
     prefix = f"{prefixes_of(run.name)['outer']}f{event.fragment}/"
     versions = (key.removeprefix(prefix).partition("-")[0] for key in store.keys(prefix))

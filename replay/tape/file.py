@@ -28,6 +28,7 @@ from streams.subjects import check_name
 
 MAGIC = b"decodiloco tape\n"
 VERSION = 1
+VERSION_BYTES = 2
 HEADER_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 1 << 20
 UNHASHED_PIECES_MAX = 512  # lengths and records; hashed one by one they take several times as long
@@ -105,7 +106,9 @@ class TapeFileScan:
 
     def records(self) -> Iterator[Envelope]:
         """Complete, chained records up to the seal or the end."""
-        read, position, tip = self._file.read, self._position + 1, self.chain.tip
+        read = self._file.read
+        position = self._position + 1
+        tip = self.chain.tip
         while True:
             prefix = read(LENGTH.size)
             if len(prefix) < LENGTH.size:
@@ -127,8 +130,10 @@ class TapeFileScan:
                 raise TapeCorrupt(position, f"its bytes cannot be read ({error})") from None
             check_follows(envelope, position - 1, tip)
             self._add_read(prefix, payload)
-            self._position, self._digest = position, envelope.digest
-            position, tip = position + 1, envelope.digest
+            self._position = position
+            self._digest = envelope.digest
+            position += 1
+            tip = envelope.digest
             yield envelope
 
     def skip_to_end(self) -> None:
@@ -141,7 +146,8 @@ class TapeFileScan:
 
     def _skip_sealed(self) -> bool:
         """Moves to the seal, if there is one and it has the digest of all bytes before it."""
-        descriptor, hasher = self._file.fileno(), self.hasher.copy()
+        descriptor = self._file.fileno()
+        hasher = self.hasher.copy()
         seal_at = os.fstat(descriptor).st_size - SEAL_BYTES
         seal = os.pread(descriptor, SEAL_BYTES, seal_at) if seal_at > self.offset else b""
         if not seal.startswith(LENGTH.pack(0)):
@@ -154,28 +160,33 @@ class TapeFileScan:
             return False
         self._hasher = hasher
         self.offset = seal_at
-        self._position, self._digest = count, digest
+        self._position = count
+        self._digest = digest
         return True
 
     def _skip_chained(self) -> None:
-        """Moves past each record whose digest the next one carries."""
+        """Moves past each record whose digest the next one carries, without decoding either."""
         prefix, payload = self._next_undecoded()
         if self.chain.tip not in payload[:PREVIOUS_ENDS_BYTES]:
             return
         while True:
-            digest, following = digest_of(payload), self._next_undecoded()
-            if digest not in following[1][:PREVIOUS_ENDS_BYTES]:
+            digest = digest_of(payload)
+            next_prefix, next_payload = self._next_undecoded()
+            if digest not in next_payload[:PREVIOUS_ENDS_BYTES]:
                 return
             self._add_read(prefix, payload)
-            self._position, self._digest = self._position + 1, digest
-            prefix, payload = following
+            self._position += 1
+            self._digest = digest
+            prefix = next_prefix
+            payload = next_payload
 
     def _next_undecoded(self) -> tuple[bytes, bytes]:
-        """A length and up to so many bytes. `records` reports what is wrong with them."""
+        """Reads the next length prefix and payload unchecked; `records` reports what is wrong."""
         prefix = self._file.read(LENGTH.size)
         return prefix, self._file.read(min(int.from_bytes(prefix), ENVELOPE_BYTES_MAX))
 
     def _read_seal(self, prefix: bytes) -> None:
+        """Checks the seal that begins with `prefix`, and sets `ending`. Raises TapeCorrupt."""
         last = self.chain.position
         rest = self._file.read(SEAL_BYTES - len(prefix) + 1)
         seal = prefix + rest
@@ -205,10 +216,12 @@ class TapeFileScan:
         return True
 
     def _read_header(self) -> TapeFileHeader:
-        fixed = self._file.read(len(MAGIC) + 2 + LENGTH.size)
-        if fixed[: len(MAGIC)] != MAGIC or len(fixed) < len(MAGIC) + 2 + LENGTH.size:
+        """Parses the start of the file. Raises TapeCorrupt unless it is a canonical header."""
+        fixed_bytes = len(MAGIC) + VERSION_BYTES + LENGTH.size
+        fixed = self._file.read(fixed_bytes)
+        if not fixed.startswith(MAGIC) or len(fixed) < fixed_bytes:
             raise TapeCorrupt(1, f"{self._path} does not start with a tape file header")
-        version = int.from_bytes(fixed[len(MAGIC) : len(MAGIC) + 2], "big")
+        version = int.from_bytes(fixed[len(MAGIC) : len(MAGIC) + VERSION_BYTES], "big")
         if version != VERSION:
             raise TapeCorrupt(1, f"tape file version {version}; this build reads {VERSION}")
         length = LENGTH.unpack(fixed[-LENGTH.size :])[0]
@@ -224,6 +237,7 @@ class TapeFileScan:
         return header
 
     def _add_read(self, prefix: bytes, rest: bytes) -> None:
+        """Moves `offset` past accepted bytes, and queues them for hashing."""
         self._unhashed += prefix, rest
         self.offset += len(prefix) + len(rest)
         if len(self._unhashed) >= UNHASHED_PIECES_MAX:

@@ -28,16 +28,18 @@ def checked_offsets(file: BinaryIO, path: Path) -> Offsets:
     starts = _record_offsets(file, scan.offset, seal_at, scan.hasher)
     records = len(starts) - 1
     seal = file.read(SEAL_BYTES + 1)
-    if (
-        starts[-1] != seal_at
-        or not _are_valid_lengths(starts)
-        or not _is_valid_seal(seal, records, scan.hasher)
-    ):
+    is_intact = (
+        starts[-1] == seal_at
+        and _are_valid_lengths(starts)
+        and _is_valid_seal(seal, records, scan.hasher)
+    )
+    if not is_intact:
         raise _find_corruption(path, records)
     tip = scan.chain.tip  # the digest of an empty tape
     if records:
-        last = os.pread(file.fileno(), seal_at - int(starts[-2]), int(starts[-2]))
-        tip = digest_of(last[LENGTH_BYTES:])
+        last_start = int(starts[-2])
+        last_record = os.pread(file.fileno(), seal_at - last_start, last_start)
+        tip = digest_of(last_record[LENGTH_BYTES:])
     if tip != _last_digest(seal):
         raise _find_corruption(path, records)
     return starts
@@ -46,19 +48,25 @@ def checked_offsets(file: BinaryIO, path: Path) -> Offsets:
 def _record_offsets(file: BinaryIO, begin: int, end: int, hasher: blake3) -> Offsets:
     """Follows the length prefixes up to `end` and hashes the bytes. The caller validates them."""
     found: list[Offsets] = []
-    length_at, at, base, tail = LENGTH.unpack_from, 0, begin, b""
-    while piece := file.read(max(0, min(PIECE_BYTES, end - base - len(tail)))):
+    length_at = LENGTH.unpack_from
+    data_offset = begin  # of `data` in the file
+    next_record = 0  # its offset in `data`; beyond the end when a record spans two pieces
+    tail = b""  # the start of a length prefix that the previous piece cut off
+    while piece := file.read(max(0, min(PIECE_BYTES, end - data_offset - len(tail)))):
         hasher.update(piece)
         data = tail + piece
         offsets: list[int] = []
-        append, stop = offsets.append, len(data) - LENGTH_BYTES
-        while at <= stop:
-            append(at)
-            at += length_at(data, at)[0] + LENGTH_BYTES
-        found.append(np.array(offsets, np.uint64) + np.uint64(base))
-        kept = min(at, len(data))
-        at, base, tail = at - kept, base + kept, data[kept:]
-    return np.concatenate([*found, np.array([base + at], np.uint64)])
+        append = offsets.append
+        stop = len(data) - LENGTH_BYTES
+        while next_record <= stop:
+            append(next_record)
+            next_record += length_at(data, next_record)[0] + LENGTH_BYTES
+        found.append(np.array(offsets, np.uint64) + np.uint64(data_offset))
+        consumed = min(next_record, len(data))
+        next_record -= consumed
+        data_offset += consumed
+        tail = data[consumed:]
+    return np.concatenate([*found, np.array([data_offset + next_record], np.uint64)])
 
 
 def _are_valid_lengths(starts: Offsets) -> bool:

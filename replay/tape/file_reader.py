@@ -47,6 +47,7 @@ class TapeFileReader:
         return read_tape_file(self._path)
 
     def read(self, after: int) -> Iterator[Envelope]:
+        """The records after a position, read from the file a block at a time."""
         while after < self.last:
             stop = min(self.last, after + BLOCK_RECORDS)
             data, base = self._block(after, stop)
@@ -55,15 +56,18 @@ class TapeFileReader:
             after = stop
 
     def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
-        """Decodes only the records whose bytes contain the kind's name."""
+        """The events of one kind from `upto` back to the first.
+
+        Decodes only the records whose bytes contain the kind's name.
+        """
         needle = kind.encode()
         stop = min(upto, self.last)
         while stop > 0:
             start = max(0, stop - BLOCK_RECORDS)
             data, base = self._block(start, stop)
             end = len(data)
-            while (at := data.rfind(needle, 0, end)) >= 0:
-                position = bisect_right(self._starts, base + at)
+            while (found_at := data.rfind(needle, 0, end)) >= 0:
+                position = bisect_right(self._starts, base + found_at)
                 envelope = self._decoded(position, data, base)
                 if envelope.event.kind == kind:
                     yield envelope
@@ -83,6 +87,7 @@ class TapeFileReader:
         return data, base
 
     def _decoded(self, position: int, data: bytes, base: int) -> Envelope:
+        """Decodes the record at `position` from `data`, which begins at file offset `base`."""
         begin, end = (int(start) - base for start in self._starts[position - 1 : position + 1])
         try:
             envelope = decode_envelope(data[begin + LENGTH.size : end])

@@ -25,19 +25,27 @@ class GrowingFileReader(TapeFileReader):
         super().__init__(path)
         scan = TapeFileScan(self._file, path)
         self.is_sealed = False
-        self._hasher, self._genesis = scan.hasher, scan.chain.tip
+        self._hasher = scan.hasher
+        self._genesis = scan.chain.tip
         self._starts = np.array([scan.offset], np.uint64)
 
     def refresh(self) -> None:
-        """Raises TapeCorrupt, and PlaceSilent if the file was deleted, replaced or shortened."""
+        """Indexes the records that were appended since the last call, and checks a seal.
+
+        Raises TapeCorrupt, and PlaceSilent if the file was deleted, replaced or shortened.
+        """
         descriptor = self._file.fileno()
         opened = os.fstat(descriptor)
         is_in_place = self._path.exists() and os.path.samestat(opened, self._path.stat())
         if not is_in_place or opened.st_size < self._starts[-1]:
             raise PlaceSilent(f"{self._path} was deleted, replaced or shortened")
-        while self._add_records(rest := os.pread(descriptor, PIECE_BYTES, int(self._starts[-1]))):
-            pass
-        self.is_sealed = len(rest) >= SEAL_BYTES and not any(rest[: LENGTH.size]) and any(rest)
+        while True:
+            rest = os.pread(descriptor, PIECE_BYTES, int(self._starts[-1]))
+            if not self._add_records(rest):
+                break
+        # A seal begins with a length of zero. Nothing but zeros is what a power loss leaves.
+        has_zero_length = not any(rest[: LENGTH.size])
+        self.is_sealed = len(rest) >= SEAL_BYTES and has_zero_length and any(rest)
         if self.is_sealed:
             tip = next(self.read(self.last - 1)).digest if self.last else self._genesis
             if rest != encode_seal(self.last, tip, self._hasher):
@@ -49,18 +57,23 @@ class GrowingFileReader(TapeFileReader):
         return islice(super().read_all(), self.last)
 
     def _add_records(self, piece: bytes) -> bool:
-        """Whether the piece begins with a complete record."""
+        """Indexes and hashes the complete records at the start of `piece`. False if it has none."""
         ends: list[int] = []
-        at, size, length_at = 0, len(piece) - LENGTH.size, LENGTH.unpack_from
-        while at <= size and (length := length_at(piece, at)[0]):
+        offset = 0
+        last_prefix_at = len(piece) - LENGTH.size
+        length_at = LENGTH.unpack_from
+        while offset <= last_prefix_at:
+            length = length_at(piece, offset)[0]
+            if length == 0:  # the seal
+                break
             if length > ENVELOPE_BYTES_MAX:
                 why = f"its length of {length} bytes is above the limit"
                 raise TapeCorrupt(self.last + len(ends) + 1, why)
-            if at + length > size:
+            if offset + length > last_prefix_at:
                 break
-            at += LENGTH.size + length
-            ends.append(at)
+            offset += LENGTH.size + length
+            ends.append(offset)
         if ends:
-            self._hasher.update(memoryview(piece)[:at])
+            self._hasher.update(memoryview(piece)[:offset])
             self._starts = np.append(self._starts, np.array(ends, np.uint64) + self._starts[-1])
         return bool(ends)

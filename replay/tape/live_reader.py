@@ -78,18 +78,19 @@ class LiveReader:
                 after = envelope.position
 
     def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
+        """The events of one kind from position `upto` back to the first."""
         stop = min(upto, self.last)
         while stop > 0:
             start = max(0, stop - BATCH_MAX)
             batch = self._batch(start, stop - start)
-            yield from (each for each in reversed(batch) if each.event.kind == kind)
+            yield from (record for record in reversed(batch) if record.event.kind == kind)
             stop = start
 
     def close(self) -> None:
         self._open.close()
 
     def _batch(self, after: int, limit: int) -> list[Envelope]:
-        """At least one record, in order, none after `last`."""
+        """Fetches 1 to `limit` records that follow `after`, in order, none beyond `last`."""
         records = self._loop.call(self._tape.read(after, min(limit, self.last - after)))
         if not records:
             raise TransientError(

@@ -79,15 +79,16 @@ async def record_until_closed(
     start = writer.chain.position
     reader = asyncio.create_task(_follow_into(tape, writer.chain.position, arrivals))
     stopped = asyncio.create_task(stop.wait())
-    closed = start > 0 and await _has_run_closed(tape, start)
+    is_closed = start > 0 and await _has_run_closed(tape, start)
     try:
         while True:
-            timeout_seconds = quiet_seconds if closed else None
+            timeout_seconds = quiet_seconds if is_closed else None
             batch = await _next_batch(arrivals, (reader, stopped), timeout_seconds)
             if batch:
                 await asyncio.to_thread(_append_durably, writer, batch)
                 output.progress(writer.chain.position, 0)
-                closed = closed or any(isinstance(each.event, RunClosed) for each in batch)
+                if any(isinstance(record.event, RunClosed) for record in batch):
+                    is_closed = True
                 await asyncio.wait((stopped,), timeout=SYNC_SECONDS)  # one fsync serves many
             if reader.done():
                 reader.result()
@@ -126,6 +127,7 @@ async def _open_writer(tape: Tape, path: Path, output: RecordOutput) -> TapeFile
 
 
 async def _check_same_tape(tape: Tape, writer: TapeFileWriter) -> None:
+    """Raises Differs unless the file's records are the beginning of this tape."""
     position = writer.chain.position
     if writer.header.run != tape.run:
         raise Differs(
@@ -166,7 +168,7 @@ async def _wait_until_opened(tape: Tape, stop: asyncio.Event) -> bool:
 async def _has_run_closed(tape: Tape, last: int) -> bool:
     """Whether RunClosed is at or before `last`. Few events follow it, so one batch is enough."""
     recent = await tape.read(max(0, last - BATCH_MAX))
-    return any(isinstance(each.event, RunClosed) for each in recent if each.position <= last)
+    return any(isinstance(record.event, RunClosed) for record in recent if record.position <= last)
 
 
 async def _follow_into(tape: Tape, after: int, arrivals: asyncio.Queue[Envelope]) -> None:

@@ -99,7 +99,10 @@ class TapeSource:
         return reader
 
     def as_far_as_recorded(self, notify: Notify) -> TapeSource:
-        """Also accepts the file of a killed run, with a note. Raises for any other damage."""
+        """This source, made to accept the unsealed file of a killed run, with a note.
+
+        Raises for any other damage.
+        """
         if self.path is None:
             return self
         try:
@@ -128,8 +131,10 @@ class TapeSource:
         if stores.beside is not None and _path_kind(stores.beside / self.run) == "folder":
             return open_store(stores.beside.resolve().as_uri())
         tried = [] if stores.beside is None else [f"{stores.beside}/{self.run}"]
-        for configured in (stores.configured, None) if stores.configured else (None,):
-            url = configured or recorded_store(opened, stores.endpoint)
+        # None stands for the URL on the tape, which is resolved only if it is needed.
+        candidates = (stores.configured, None) if stores.configured else (None,)
+        for candidate in candidates:
+            url = candidate or recorded_store(opened, stores.endpoint)
             if url in tried:
                 continue
             if _is_missing_folder(url):
@@ -185,7 +190,8 @@ def find_live_run(
     """Like `find_source`, but accepts only a live run, and does not contact its server."""
     from decodiloco.connect.run_connection import resolve_run  # a tape file needs no config
 
-    text, beside = str(place), None
+    text = str(place)
+    beside = None
     if "://" not in text:
         path = Path(place, CONFIG_NAME) if _path_kind(Path(place)) == "folder" else Path(place)
         if _path_kind(path) != "file" or not _is_config(path):
@@ -197,6 +203,7 @@ def find_live_run(
     try:
         address = resolve_run(text, endpoint)
     except UsageError as error:
+        # An error in a config file or in a run's name is clearer as it is.
         if beside is not None or isinstance(error, BadName):
             raise
         raise PlaceUnknown(str(error)) from None
@@ -205,7 +212,10 @@ def find_live_run(
 
 
 def _is_config(path: Path) -> bool:
-    return path.suffix == ".toml" or (not _looks_like_tape(path) and bool(read_invitation(path)))
+    """Whether the file is a run.toml or an invitation."""
+    if path.suffix == ".toml":
+        return True
+    return not _looks_like_tape(path) and bool(read_invitation(path))
 
 
 def _file_in_folder(folder: Path) -> Path:
@@ -220,7 +230,9 @@ def _file_in_folder(folder: Path) -> Path:
 def _first_readable(live: TapeSource, path: Path) -> TapeSource:
     """The live server if it has this run, else the tape file beside the config, or the archive."""
     assert live.address is not None
-    run, stores, tape = live.run, live.stores, path.parent / TAPE_NAME
+    run = live.run
+    stores = live.stores
+    tape = path.parent / TAPE_NAME
     why_not = _why_not_live(live.address, tape)
     if why_not is None:
         return live
@@ -239,11 +251,14 @@ def _first_readable(live: TapeSource, path: Path) -> TapeSource:
 
 def _from_store_archive(offline: TapeSource) -> TapeSource:
     """Falls back to the archive in the run's store. Raises PlaceSilent if there is none."""
-    run, stores = offline.run, offline.stores
-    beside = (
-        stores.beside if stores.beside and _path_kind(stores.beside / run) == "folder" else None
-    )
-    url = stores.requested or (beside.resolve().as_uri() if beside else stores.configured)
+    run = offline.run
+    stores = offline.stores
+    if stores.requested:
+        url: str | None = stores.requested
+    elif stores.beside and _path_kind(stores.beside / run) == "folder":
+        url = stores.beside.resolve().as_uri()
+    else:
+        url = stores.configured
     assert url is not None
     source = replace(offline, archive=url, note=f"{offline.note}; reading its archive in {url}")
     try:
@@ -263,7 +278,7 @@ def _from_archive_url(text: str, store: str | None, endpoint: str | None) -> Tap
     url, _, run = text.rstrip("/").rpartition("/")
     source = TapeSource(
         check_name(run, "run"),
-        stores=StoreCandidates(store or url, None, None, endpoint),
+        stores=StoreCandidates(requested=store or url, endpoint=endpoint),
         archive=url,
     )
     if _is_missing_folder(url) or not _has_archive(source):
@@ -280,7 +295,8 @@ def _why_not_live(address: RunAddress, tape: Path) -> str | None:
     """Why the run is not read from its server, or None when it is."""
     from replay.tape.live_reader import LiveReader
 
-    url, run = address.nats, address.run
+    url = address.nats
+    run = address.run
     if address.is_stopped():
         return "the folder's server is stopped"
     try:
@@ -318,11 +334,11 @@ def _looks_like_tape(path: Path) -> bool:
         return True
     try:
         with path.open("rb") as file:
-            begin = file.read(len(MAGIC))
+            first_bytes = file.read(len(MAGIC))
     except OSError as error:
         raise PlaceUnknown(f"{path}: {error.strerror or error}") from None
-    same = sum(mine == theirs for mine, theirs in zip(begin, MAGIC, strict=False))
-    return same > len(MAGIC) // 2
+    matching = sum(found == expected for found, expected in zip(first_bytes, MAGIC, strict=False))
+    return matching > len(MAGIC) // 2
 
 
 def _is_missing_folder(url: str) -> bool:
@@ -332,7 +348,7 @@ def _is_missing_folder(url: str) -> bool:
 
 
 def _path_kind(path: Path) -> Literal["folder", "file", "other", "nothing"]:
-    """A pipe or a device is "other": reading it might block forever."""
+    """What a path names. A pipe or a device is "other": reading it might block forever."""
     try:
         mode = path.stat().st_mode
     except FileNotFoundError, NotADirectoryError:

@@ -12,14 +12,14 @@ from replay.errors import BlobGone
 
 
 class AbsentBlobs:
-    """Collects their keys, from any thread. Unless `is_allowed`, each is a difference."""
+    """Collects the keys of missing blobs, from any thread. Unless `is_allowed`, each differs."""
 
     def __init__(self, is_allowed: bool = False) -> None:
         self.is_allowed = is_allowed
         self.keys: set[str] = set()
 
     def unless_absent(self, check: Callable[[], int]) -> int:
-        """The bytes that the check has read."""
+        """Runs a check and returns the bytes read, or 0 if it lacks a blob and that is allowed."""
         try:
             return check()
         except BlobGone as gone:

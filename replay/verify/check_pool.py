@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import dropwhile
+from typing import NamedTuple
 
 from decodiloco.merge.merge_pass import check_this_thread
 from replay.errors import BlobGone, Differs, TapeCorrupt
@@ -44,6 +45,13 @@ def check_horizon(run: str, gone: BlobGone, horizon: BlobHorizon) -> None:
         raise horizon.beyond_horizon(run, f"position {gone.position}") from gone
 
 
+class QueuedCheck(NamedTuple):
+    """A check, and the future of the bytes that it reads."""
+
+    check: BlobCheck
+    future: Future[int]
+
+
 class CheckPool:
     """Blob checks in a bounded number of threads, with counts of what agreed.
 
@@ -57,7 +65,7 @@ class CheckPool:
         self.bytes_checked = 0
         self.queued_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
         self._pool = ThreadPoolExecutor(threads, "verify", initializer=check_this_thread)
-        self._pending: deque[tuple[BlobCheck, Future[int]]] = deque()
+        self._pending: deque[QueuedCheck] = deque()
         self._newest: dict[int, Future[int]] = {}  # by fragment
         self._deferred: dict[int, Callable[[], int]] = {}
 
@@ -67,10 +75,12 @@ class CheckPool:
 
     def submit(self, check: BlobCheck) -> Future[int]:
         """Queues a check. The caller keeps the queue near `queued_max`."""
-        earlier = [self._newest[each] for each in check.fragments if each in self._newest]
+        earlier = [
+            self._newest[fragment] for fragment in check.fragments if fragment in self._newest
+        ]
         future = self._pool.submit(_run_after, earlier, check)
         self._newest.update(dict.fromkeys(check.fragments, future))
-        self._pending.append((check, future))
+        self._pending.append(QueuedCheck(check, future))
         return future
 
     def is_full(self) -> bool:
@@ -78,11 +88,12 @@ class CheckPool:
 
     def has_passed(self, position: int) -> bool:
         """Whether all submitted checks up to this position were collected."""
-        return not self._pending or self._pending[0][0].position > position
+        return not self._pending or self._pending[0].check.position > position
 
     def collect_ready(self) -> None:
         """Like `collect`, but stops at the first check that has not finished."""
-        self.collect(len(list(dropwhile(lambda each: each[1].done(), self._pending))))
+        unfinished = dropwhile(lambda queued: queued.future.done(), self._pending)
+        self.collect(pending_max=len(list(unfinished)))
 
     def collect(self, pending_max: int = 0) -> None:
         """Takes the oldest results until at most `pending_max` checks are pending.
@@ -90,10 +101,11 @@ class CheckPool:
         Raises the error of the first check that failed, which stays pending.
         """
         while len(self._pending) > pending_max:
-            check, result = self._pending[0]
-            self.bytes_checked += result.result()
+            check, future = self._pending[0]
+            self.bytes_checked += future.result()
             self._pending.popleft()
-            self.merges_checked += check.is_merge
+            if check.is_merge:
+                self.merges_checked += 1
             if check.deferred is not None:
                 self._deferred[check.position] = check.deferred
             for position in check.covers:
@@ -120,7 +132,7 @@ class CheckPool:
 
 
 def _run_after(earlier: list[Future[int]], check: BlobCheck) -> int:
-    """Threads take checks in order, so the earlier ones have begun. Their failure is this one's."""
-    for each in earlier:
-        each.result()
+    """Runs a check once the earlier checks of its fragments pass; their failure is its own."""
+    for future in earlier:  # threads take checks in order, so these have begun
+        future.result()
     return check.run()

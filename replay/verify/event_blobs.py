@@ -98,6 +98,7 @@ class TapeSurvey:
     _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
 
     def add(self, envelope: Envelope) -> None:
+        """Takes in the next record of the tape."""
         self.marker.observe(envelope)
         self.deleted.observe(envelope)
         self.horizon = self.horizon.after(envelope)
@@ -110,15 +111,16 @@ class TapeSurvey:
         if isinstance(event, FragmentMerged):
             self._add_reads(event, envelope.position)
         if isinstance(event, FragmentMerged | MergeAbandoned):
-            self.left_out_reasons.update((each.position, each.reason) for each in event.left_out)
+            self.left_out_reasons.update((offer.position, offer.reason) for offer in event.left_out)
         elif isinstance(event, SnapshotStored):
             self.snapshots[event.position] = self.snapshots.get(event.position, 0) + 1
 
     def has_blobs_of(self, envelope: Envelope) -> bool:
         """Whether retention keeps the blobs that this event has stored, apart from its report."""
-        if self.inventory and isinstance(
+        has_fragment_blobs = isinstance(
             envelope.event, DeltaOffered | FragmentMerged | VersionStored
-        ):
+        )
+        if self.inventory and has_fragment_blobs:
             return self.inventory.has_blobs_at(envelope.position)
         return self.horizon.has_blobs_at(envelope.position)
 
@@ -136,12 +138,13 @@ class TapeSurvey:
 
     def reads_of(self, event: FragmentMerged, position: int) -> MergeReads:
         """The blobs that this merge reads in place of their own checks."""
-        deltas = tuple(each for each in event.contributions if self.is_read_by_merge(each))
+        deltas = tuple(delta for delta in event.contributions if self.is_read_by_merge(delta))
         base = self.base_merges.get(position)
         is_kept = base is not None and self.horizon.is_complete_at(base)
         return MergeReads(deltas, base if is_kept else None, self.is_read_by_merge(position))
 
     def _add_reads(self, event: FragmentMerged, position: int) -> None:
+        """Notes that this merge reads its deltas and, if versions are stored whole, its base."""
         self.read_by.update(dict.fromkeys(event.contributions, position))
         if event.stored != "whole":
             return
@@ -171,21 +174,16 @@ def blob_checks(
     `snapshots` holds the folded state of each position that has a stored snapshot. Below the
     horizon only the blobs that it keeps are checked, and no merge is recomputed.
     """
-    event, before = folded.envelope.event, folded.before
-    position, store, survey = folded.envelope.position, context.store, context.survey
+    event = folded.envelope.event
+    before = folded.before
+    position = folded.envelope.position
+    store = context.store
+    survey = context.survey
     if not survey.has_blobs_of(folded.envelope):
         return
     match event:
         case RunOpened():
-            yield BlobCheck(position, lambda: event.opening.bytes)  # already read and checked
-            if (settings := context.opening.run).model.files:
-                yield BlobCheck(position, lambda: ModelFiles(store, settings).verify())
-            fragments = {each: index for index, each in enumerate(context.opening.fragments)}
-            for key, manifest in initial_blobs(context.opening):
-                index = fragments.get(manifest) if "/global/" in key else None
-                tensors = None if index is None else before.layout.tensors_of(index)
-                run = partial(check_tensors, store, key, manifest, position, tensors)
-                yield BlobCheck(position, run)
+            yield from _opening_checks(context, before, event, position)
         case BuffersStored():
             key = key_of_buffers(before.run, event)
             read = partial(check_tensors, store, key, event.manifest, position)
@@ -218,9 +216,26 @@ def blob_checks(
             pass
 
 
+def _opening_checks(
+    context: CheckContext, before: RunState, event: RunOpened, position: int
+) -> Iterator[BlobCheck]:
+    """The checks of what a run is created with: its manifest, model files and first weights."""
+    store = context.store
+    opening = context.opening
+    yield BlobCheck(position, lambda: event.opening.bytes)  # already read and checked
+    if opening.run.model.files:
+        yield BlobCheck(position, lambda: ModelFiles(store, opening.run).verify())
+    fragment_of = {manifest: index for index, manifest in enumerate(opening.fragments)}
+    for key, manifest in initial_blobs(opening):
+        fragment = fragment_of.get(manifest) if "/global/" in key else None
+        tensors = None if fragment is None else before.layout.tensors_of(fragment)
+        yield BlobCheck(position, partial(check_tensors, store, key, manifest, position, tensors))
+
+
 def _merge_check(
     context: CheckContext, before: RunState, event: FragmentMerged, position: int
 ) -> BlobCheck:
+    """The check that recomputes a merge; below the horizon it only reads what is still stored."""
     whole = partial(_check_version, context.store, before, event, position)
     if not context.survey.horizon.is_complete_at(position):
         return BlobCheck(position, whole)
@@ -229,41 +244,54 @@ def _merge_check(
     reads = context.survey.reads_of(event, position)
     run = partial(check_merge, context.versions, order, event, position, reads, context.absent)
     deferred = whole if reads.is_read_later else None
-    return BlobCheck(position, run, True, deferred, reads.positions, _chained(order))
+    return BlobCheck(
+        position,
+        run,
+        is_merge=True,
+        deferred=deferred,
+        covers=reads.positions,
+        fragments=_fragments_to_wait_for(order),
+    )
 
 
 def _abandoned_check(
     context: CheckContext, before: RunState, event: MergeAbandoned, position: int
 ) -> BlobCheck:
-    """The excluded offers are compared with the others, so these are read too."""
-    unreadable = {each.position for each in event.left_out} - {*readable_offers(event.left_out)}
-    judged = [each for each in before.rounds[event.round].offers if each not in unreadable]
+    """The check that recomputes why a merge was abandoned.
+
+    The excluded offers were compared with the others, so these are read too.
+    """
+    left_out = {offer.position for offer in event.left_out}
+    unreadable = left_out - set(readable_offers(event.left_out))
+    judged = [offer for offer in before.rounds[event.round].offers if offer not in unreadable]
     order = merge_order(before, event.round, contributions=judged)
     run = partial(check_abandoned_merge, context.versions, order, event, position)
-    return BlobCheck(position, run, fragments=_chained(order))
+    return BlobCheck(position, run, fragments=_fragments_to_wait_for(order))
 
 
-def _chained(order: MergeOrder) -> tuple[int, ...]:
-    """The merge's fragment, unless its base is read from the store."""
+def _fragments_to_wait_for(order: MergeOrder) -> tuple[int, ...]:
+    """The fragments whose earlier checks must finish first: none if the base is stored."""
     return (order.fragment,) if rules_of(order.rules).rebuilds_versions else ()
 
 
 def _check_version(
     store: BlobStore, before: RunState, event: FragmentMerged | VersionStored, position: int
 ) -> int:
-    """Reads all that the event has stored."""
+    """Reads and checks all blobs that the event has stored. Returns their bytes."""
     tensors = before.layout.tensors_of(event.fragment)
-    return sum(
-        len(read_small_blob(store, key, manifest, position))
-        if manifest.codec == SMALL_CODEC
-        else check_tensors(store, key, manifest, position, tensors)
-        for key, manifest in blobs_named_by(before.run, event)
-    )
+    size_bytes = 0
+    for key, manifest in blobs_named_by(before.run, event):
+        if manifest.codec == SMALL_CODEC:
+            size_bytes += len(read_small_blob(store, key, manifest, position))
+        else:
+            size_bytes += check_tensors(store, key, manifest, position, tensors)
+    return size_bytes
 
 
 def _check_stored(
     context: CheckContext, before: RunState, event: VersionStored, position: int
 ) -> int:
+    """Reads a stored version, unless a later one has replaced it. Returns the bytes read."""
     read = partial(_check_version, context.store, before, event, position)
     try:
         return context.absent.unless_absent(read)
@@ -276,10 +304,11 @@ def _check_stored(
 
 def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: int) -> int:
     """Reads the blobs of all ranks, unless retention has deleted them."""
-    store, run = context.store, context.opening.run
+    store = context.store
+    run = context.opening.run
     blobs = blobs_named_by(run.name, event)
     try:
-        return sum(check_tensors(store, *each, position) for each in blobs)
+        return sum(check_tensors(store, key, manifest, position) for key, manifest in blobs)
     except BlobGone:
         if not context.survey.deleted.accept(store, run, event, position):
             raise
@@ -289,7 +318,7 @@ def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: 
 def _check_snapshot(
     context: CheckContext, state: RunState, event: SnapshotStored, position: int
 ) -> int:
-    """A stored snapshot has the bytes of the folded state, and decodes to it."""
+    """Checks that a stored snapshot has the bytes of the folded state, and decodes to it."""
     key = snapshot_key(state.run, event.position, event.manifest)
     payload = read_small_blob(context.store, key, event.manifest, position)
     try:
@@ -302,7 +331,7 @@ def _check_snapshot(
 
 
 def _check_model(versions: VersionReader, state: RunState, event: RunClosed, position: int) -> int:
-    """The final model has the recorded digest. Returns 0: other checks count its bytes."""
+    """Checks the final model against its recorded digest. Returns 0: others count its bytes."""
 
     def tensors() -> Iterator[tuple[str, Floats]]:
         for fragment in range(len(state.fragments)):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from decodiloco.monitor.status.describe import format_bytes
 from replay.tape.checkpoints import describe_deleted
@@ -63,7 +63,8 @@ def make_alarm(
     """An alarm for an event, for an unreadable position, or (None) for the whole run."""
     if not isinstance(where, Envelope):
         return Alarm(run, what, where, "unread", None, None, key, None, None)
-    envelope, event = where, where.event
+    envelope = where
+    event = where.event
     return Alarm(
         run=run,
         what=what,
@@ -152,9 +153,11 @@ def _number_field(event: Event, name: str) -> int | None:
 
 def _blob_bytes(event: Event, key: str | None) -> int | None:
     """The size of the blob `key`, if the event has its manifest."""
+    if key is None:
+        return None
     for name in ("parameters", "momentum", "report", "manifest", "opening"):
         manifest = getattr(event, name, None)
-        if manifest is not None and key is not None and key.endswith(manifest.digest.hex()[:16]):
+        if manifest is not None and key.endswith(manifest.digest.hex()[:16]):
             return int(manifest.bytes)
     return None
 
@@ -163,27 +166,31 @@ def _one_line(text: str) -> str:
     return " ".join(text.split())
 
 
+class EndSample(NamedTuple):
+    """The tape's last position, and when the follower first saw it."""
+
+    position: int
+    seen_seconds: float
+
+
 @dataclass(slots=True)
 class Lag:
-    """Measures how far a follower is behind the end of the tape, in events and seconds.
-
-    Samples of the tape's last position, with the follower's own time of each.
-    """
+    """Measures how far a follower is behind the end of the tape, in events and seconds."""
 
     end: int = 0
-    _samples: deque[tuple[int, float]] = field(default_factory=deque)
+    _samples: deque[EndSample] = field(default_factory=deque)
 
     def record_end(self, end: int, now_seconds: float) -> None:
         if end > self.end:
             self.end = end
             if len(self._samples) < SAMPLES_MAX:
-                self._samples.append((end, now_seconds))
+                self._samples.append(EndSample(end, now_seconds))
 
     def behind(self, position: int, now_seconds: float) -> tuple[int, float]:
         """The number of events after `position`, and the seconds since the first was seen."""
-        while self._samples and self._samples[0][0] <= position:
+        while self._samples and self._samples[0].position <= position:
             self._samples.popleft()
         if position >= self.end:
             return 0, 0.0
-        since_seconds = self._samples[0][1] if self._samples else now_seconds
+        since_seconds = self._samples[0].seen_seconds if self._samples else now_seconds
         return self.end - position, max(0.0, now_seconds - since_seconds)

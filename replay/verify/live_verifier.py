@@ -1,12 +1,6 @@
 """The loop of `replay verify --follow`: runs checks in threads, takes results in tape order.
 
 Reading pauses while checks are behind, which bounds memory.
-
-`ShadowSyncer` is a read-only shadow of the syncer: it folds records and returns the blob checks
-that they need. The caller supplies the records and runs the checks. Memory is bounded for any
-length of run.
-
-`start_shadow` starts a follower at the opening or at a snapshot.
 """
 
 from __future__ import annotations
@@ -15,37 +9,26 @@ import asyncio
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from decodiloco.connect.run_connection import check_reader_key, connect_server
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from decodiloco.health.waits import retry_denied
-from decodiloco.merge.self_test import self_test
-from decodiloco.merge.versions import VersionReader
-from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import stop_on_signal
-from decodiloco.protocol.commands import StoreSnapshot, pending_commands
-from decodiloco.protocol.machine import initial_state
-from decodiloco.protocol.state import RunState
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.run.opening import Opening
-from decodiloco.syncer.stored_states import newest_stored_state
 from replay.errors import BlobGone, NotReached
-from replay.state.checked_fold import FoldedEvent, next_state
-from replay.state.rebuild import opening_event, read_opening
+from replay.state.rebuild import opening_event
 from replay.tape.horizon import NO_HORIZON
 from replay.tape.source import TapeSource
 from replay.times import QUIET_SECONDS
 from replay.verify.check_pool import CheckPool, check_horizon, difference_from
-from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_checks
-from replay.verify.event_checks import EventChecker
+from replay.verify.event_blobs import BlobCheck
 from replay.verify.live_report import FollowResult, Lag, format_lag, make_alarm
+from replay.verify.shadow_syncer import PendingChecks, ShadowSyncer, start_shadow
 from streams.envelope import Envelope
 from streams.errors import Corrupt, ServerUnreachable, TransientError
-from streams.events import DeltaOffered, RunOpened, SnapshotStored, SyncerTookOver
+from streams.events import SyncerTookOver
 from streams.tape import BATCH_MAX, Tape
 
 LAG_SECONDS = 1.0  # for the next lag measurement; then: the tape's last position is requested
@@ -54,11 +37,6 @@ SHADOW_STATUS_SECONDS = 30.0  # for a live verifier's next status line; then: it
 SHADOW_STORE_SECONDS = 1.0  # for an unreachable store; then: a live verifier retries its check
 RUNNING_EVENTS_MAX = 10 * BATCH_MAX
 
-STATES_MAX = 4096
-"""States to keep while a snapshot is pending: the syncer may store any of them."""
-
-MERGES_MAX = 10_000
-"""Merges whose versions are remembered, to check evaluations that arrive later."""
 
 CLIENT = "replay follow"
 
@@ -96,7 +74,10 @@ class LiveVerifier:
         self._pool = CheckPool(threads)
 
     async def run(self) -> FollowResult:
-        """Raises TransientError if the tape cannot be read, RulesUnknown for unknown rules."""
+        """Verifies the run until it ends, and returns the totals.
+
+        Raises TransientError if the tape cannot be read, RulesUnknown for unknown rules.
+        """
         reader = asyncio.create_task(self._read(), name="follow the tape")
         tasks = [
             reader,
@@ -116,20 +97,22 @@ class LiveVerifier:
         return self.result
 
     async def _check(self, reader: asyncio.Task[None]) -> None:
+        """Folds records and collects results until a difference, the run's end or `stop`."""
         arrival_seconds = time.monotonic()
         while not self.stop.is_set():
             self._wakeup.clear()
             self._collect_results()
             if self._difference is not None:
                 if not self._running:  # all earlier events passed
-                    await self._check_horizon(self._difference[0])
-                    self._raise_alarm(*self._difference)
+                    error, envelope = self._difference
+                    await self._check_horizon(error)
+                    self._raise_alarm(error, envelope)
                     return
             elif not self._arrivals.empty() and self._has_capacity():
                 arrival_seconds = time.monotonic()
                 await self._fold_arrivals()
                 continue
-            elif reader.done() and self._arrivals.empty() and not self._running:
+            elif reader.done() and self._is_idle():
                 self._handle_reader_end(reader)
                 continue
             quiet_seconds = time.monotonic() - arrival_seconds
@@ -137,6 +120,10 @@ class LiveVerifier:
                 self._finish()
                 return
             await self._wait_for_wakeup(QUIET_SECONDS - quiet_seconds)
+
+    def _is_idle(self) -> bool:
+        """Whether every record that has arrived is checked."""
+        return self._arrivals.empty() and not self._running
 
     def _has_capacity(self) -> bool:
         """Whether running checks, and events that wait for them, are below their limits."""
@@ -151,14 +138,15 @@ class LiveVerifier:
         self.result.unchecked_snapshots = self._shadow.unchecked_snapshots
         self._running.extend(folded.pending)
         loop = asyncio.get_running_loop()
-        for check in (check for pending in folded.pending for check in pending.checks):
-            future = self._pool.submit(replace(check, run=partial(self._run_check, check)))
-            future.add_done_callback(lambda _: loop.call_soon_threadsafe(self._wakeup.set))
+        for pending in folded.pending:
+            for check in pending.checks:
+                future = self._pool.submit(replace(check, run=partial(self._run_check, check)))
+                future.add_done_callback(lambda _: loop.call_soon_threadsafe(self._wakeup.set))
         if folded.error is not None:
             self._difference = folded.error, folded.failed_at
 
     def _run_check(self, check: BlobCheck) -> int:
-        """Returns the bytes checked. Retries while the store is unavailable."""
+        """Runs a check, retrying while the store is unavailable. Returns the bytes checked."""
         while True:
             try:
                 size_bytes = check.run()
@@ -176,18 +164,23 @@ class LiveVerifier:
 
     def _collect_results(self) -> None:
         """Takes the results of the oldest events whose checks have all finished."""
-        result, pool, failed = self.result, self._pool, None
+        result = self.result
+        pool = self._pool
+        failed = None
         try:
             pool.collect_ready()
         except Corrupt as error:
             failed = error
-        result.merges_checked, result.bytes_checked = pool.merges_checked, pool.bytes_checked
+        result.merges_checked = pool.merges_checked
+        result.bytes_checked = pool.bytes_checked
         while self._running and pool.has_passed(self._running[0].envelope.position):
             passed = self._running.popleft()
             result.events += 1
             result.checkpoints_deleted = self._shadow.deleted.count
-            result.takeovers += isinstance(passed.envelope.event, SyncerTookOver)
-            result.position, result.step = passed.envelope.position, passed.step
+            if isinstance(passed.envelope.event, SyncerTookOver):
+                result.takeovers += 1
+            result.position = passed.envelope.position
+            result.step = passed.step
         if failed is not None:
             self._difference = failed, self._running[0].envelope
             self._running.clear()
@@ -213,7 +206,8 @@ class LiveVerifier:
             after = self.result.position
             while records := await self._tape.read(after):
                 for record in records:
-                    after, horizon = record.position, horizon.after(record)
+                    after = record.position
+                    horizon = horizon.after(record)
         check_horizon(self.result.run, error, horizon)
 
     def _is_over(self, quiet_seconds: float) -> bool:
@@ -222,7 +216,7 @@ class LiveVerifier:
         After RunClosed, learners still report the digest of their final model.
         """
         state = self._shadow.state
-        if state.closed is None or self._running or not self._arrivals.empty():
+        if state.closed is None or not self._is_idle():
             return False
         return not state.live_learners or quiet_seconds >= QUIET_SECONDS
 
@@ -243,9 +237,9 @@ class LiveVerifier:
 
     async def _wait_for_wakeup(self, seconds: float) -> None:
         """Waits for anything new; once the run is closed and checked, at most `seconds`."""
-        ends = self._shadow.state.closed is not None and not self._running
+        may_end = self._shadow.state.closed is not None and not self._running
         with suppress(TimeoutError):
-            async with asyncio.timeout(max(0.01, seconds) if ends else None):
+            async with asyncio.timeout(max(0.01, seconds) if may_end else None):
                 await self._wakeup.wait()
 
     async def _read(self) -> None:
@@ -256,7 +250,9 @@ class LiveVerifier:
 
     async def _measure_lag(self) -> None:
         """Reports the lag periodically, and once each on falling behind and on catching up."""
-        noted_seconds, is_late, is_down = time.monotonic(), False, False
+        noted_seconds = time.monotonic()
+        is_late = False
+        is_down = False
         while True:
             try:
                 last = await self._tape.last()
@@ -277,98 +273,14 @@ class LiveVerifier:
             if self._output.status is not None:
                 self._output.status(line)
             has_changed = seconds < LAG_SECONDS if is_late else seconds > BEHIND_SECONDS
+            is_note_due = now_seconds - noted_seconds >= SHADOW_STATUS_SECONDS
             if has_changed:
                 is_late = not is_late
                 self._output.note(("falling behind: " if is_late else "caught up: ") + line)
-            elif (
-                self._output.status is None and now_seconds - noted_seconds >= SHADOW_STATUS_SECONDS
-            ):
+            elif self._output.status is None and is_note_due:
                 noted_seconds = now_seconds
                 self._output.note(line)
             await asyncio.sleep(LAG_SECONDS)
-
-
-@dataclass(frozen=True, slots=True)
-class PendingChecks:
-    """A folded event and its blob checks."""
-
-    envelope: Envelope
-    step: int
-    checks: tuple[BlobCheck, ...]
-
-
-@dataclass(slots=True)
-class FoldResult:
-    """The checks of a batch, up to the record `failed_at` that raised `error`, if any."""
-
-    pending: list[PendingChecks] = field(default_factory=list)
-    error: Corrupt | None = None
-    failed_at: Envelope | None = None
-
-
-class ShadowSyncer:
-    """Folds a tape from a snapshot's `state`, or from the start.
-
-    All events are checked; blobs only from position `first` on.
-    """
-
-    def __init__(
-        self, store: BlobStore, opening: Opening, state: RunState | None = None, first: int = 1
-    ) -> None:
-        self.state = initial_state(opening) if state is None else state
-        self.unchecked_snapshots = 0
-        self._first = first
-        self._context = CheckContext(store, opening, TapeSurvey(), VersionReader(store))
-        self.deleted = self._context.survey.deleted
-        answer = self_test()
-        self._event_checker = (
-            EventChecker.from_state(answer, state) if state else EventChecker(answer)
-        )
-        self._states: deque[RunState] = deque(maxlen=STATES_MAX)
-
-    def fold(self, records: Sequence[Envelope]) -> FoldResult:
-        """Folds the next records, up to the first invalid one."""
-        folded = FoldResult()
-        for envelope in records:
-            try:
-                folded.pending.append(self._fold_one(envelope))
-            except Corrupt as error:
-                folded.error, folded.failed_at = error, envelope
-                break
-        return folded
-
-    def check_tokens(self) -> None:
-        """Raises Differs when the tokens of a learner do not add up."""
-        self._event_checker.token_accounts(self.state)
-
-    def _fold_one(self, envelope: Envelope) -> PendingChecks:
-        before = self.state
-        self._event_checker.trim(before, MERGES_MAX)
-        self._event_checker.check(before, envelope)
-        self.state = next_state(before, envelope)
-        checks = self._checks(FoldedEvent(before, envelope, self.state))
-        self._keep_states()
-        return PendingChecks(envelope, self.state.step, checks)
-
-    def _checks(self, folded: FoldedEvent) -> tuple[BlobCheck, ...]:
-        """An event's blob checks. A delta is read only once, by the merge that uses it."""
-        event = folded.envelope.event
-        if folded.envelope.position < self._first or isinstance(event, DeltaOffered):
-            return ()
-        states: dict[int, RunState] = {}
-        if isinstance(event, SnapshotStored):
-            states = {state.position: state for state in self._states}
-            if event.position not in states:
-                self.unchecked_snapshots += 1
-                return ()
-        return tuple(blob_checks(folded, self._context, states))
-
-    def _keep_states(self) -> None:
-        """Keeps every state while a snapshot is pending."""
-        if any(isinstance(command, StoreSnapshot) for command in pending_commands(self.state)):
-            self._states.append(self.state)
-        else:
-            self._states.clear()
 
 
 async def verify_live(
@@ -404,25 +316,3 @@ async def parse_first(tape: Tape, start: str) -> int:
     if int(start) > last + 1:
         raise NotReached(f"--from {start}: the tape of run {tape.run} ends at position {last}")
     return int(start)
-
-
-async def start_shadow(
-    tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
-) -> ShadowSyncer:
-    """A shadow syncer that checks blobs from position `first` on."""
-    load = partial(_load_shadow, tape, store, opened, first, note)
-    return await retry_denied(load, get_logger("verifier"))
-
-
-async def _load_shadow(
-    tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
-) -> ShadowSyncer:
-    opening = await asyncio.to_thread(read_opening, store, opened)
-    end = first + BATCH_MAX  # SnapshotStored comes a little after the snapshot's own position
-    state = await newest_stored_state(tape, store, opening, end, first, note) if first > 1 else None
-    if state is not None:
-        note(
-            f"beginning at the snapshot of position {state.position}, which is trusted; "
-            f"blobs are checked from position {first} on"
-        )
-    return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)

@@ -73,15 +73,15 @@ def check_merge(
             f"{list(event.contributions)}",
             position,
         )
-    for name, ours, theirs in (
+    for name, recomputed, on_tape in (
         ("suspect deltas", list(merged.doubted), list(event.doubted)),
         ("attendance", order.attendance, event.attendance),
         ("steps of a cycle", order.contributions[0].cycle_steps, event.cycle_steps),
         ("note on clipping", merged.clipped, event.clipped),
         ("outer gradient norm", merged.outer_gradient_norm, event.outer_gradient_norm),
     ):
-        if ours != theirs:
-            raise Differs(f"recomputed {name}: {ours!r}; the tape has {theirs!r}", position)
+        if recomputed != on_tape:
+            raise Differs(f"recomputed {name}: {recomputed!r}; the tape has {on_tape!r}", position)
     store = versions.store
     _check_digests(store, order, merged, event, position)
     size_bytes = sum(_read_bytes(order, reads))
@@ -102,10 +102,13 @@ def _check_digests(
     event: FragmentMerged,
     position: int,
 ) -> None:
-    made = [name for name in VERSION_BLOBS if getattr(merged, name)]
+    """Raises Differs unless the recomputed merge gives the blobs and digests on the tape."""
+    recomputed = [name for name in VERSION_BLOBS if getattr(merged, name)]
     named = blobs_made_by(order.run, event)
-    if made != list(named):
-        raise Differs(f"the recomputed merge makes {made}; the tape has {list(named)}", position)
+    if recomputed != list(named):
+        raise Differs(
+            f"the recomputed merge makes {recomputed}; the tape has {list(named)}", position
+        )
     for name, (key, recorded) in named.items():
         blob = getattr(merged, name)
         if blob.manifest == recorded:
@@ -113,7 +116,10 @@ def _check_digests(
         try:
             difference = describe_blob_difference(store, key, recorded, blob.parts)
         except (BlobCorrupt, BlobMissing, Differs) as error:
-            count = sum(getattr(merged, each).manifest != named[each][1] for each in named)
+            count = sum(
+                getattr(merged, other_name).manifest != manifest
+                for other_name, (_, manifest) in named.items()
+            )
             unstored = f"{count} of the merge's {len(named)} blobs differ"
             difference = str(error) if name in order.stored_names else unstored
         raise Differs(
@@ -133,34 +139,38 @@ def check_abandoned_merge(
     """
     left_out = _recompute_merge(versions, order, position).left_out
     if len(event.left_out) == LEFT_OUT_MAX:
-        last = max(each.position for each in event.left_out)
-        left_out = tuple(each for each in left_out if each.position <= last)
+        last = max(offer.position for offer in event.left_out)
+        left_out = tuple(offer for offer in left_out if offer.position <= last)
     _check_left_out(left_out, event.left_out, position)
     return 0
 
 
 def readable_offers(left_out: tuple[LeftOut, ...]) -> tuple[int, ...]:
     """Offers left out because of their content, which can be read and checked again."""
-    return tuple(each.position for each in left_out if not each.reason.startswith(STORE_REASONS))
+    return tuple(offer.position for offer in left_out if not offer.reason.startswith(STORE_REASONS))
 
 
 def _recompute_merge(
     versions: VersionReader, order: MergeOrder, position: int
 ) -> MergedFragment | AbandonedMerge:
+    """Merges again. Raises Differs if that is impossible, StoreUnreachable if it may be retried."""
     prefix = "the merge cannot be recomputed: "
     try:
         with blob_errors_as_differs(position, prefix=prefix):
             merged = _merge_from_base(versions, order)
     except AssertionError as error:
         raise Differs(f"{prefix}{error}", position) from error
-    for each in merged.left_out:
-        if each.reason.startswith(UNREACHABLE):
-            raise StoreUnreachable(f"position {position}: {prefix}{each.reason}")
+    for offer in merged.left_out:
+        if offer.reason.startswith(UNREACHABLE):
+            raise StoreUnreachable(f"position {position}: {prefix}{offer.reason}")
     return merged
 
 
 def _merge_from_base(versions: VersionReader, order: MergeOrder) -> MergedFragment | AbandonedMerge:
-    """Where versions are not stored, the result is kept for the fragment's next merge."""
+    """Merges the deltas into the version that the merge started from.
+
+    Where versions are not stored, the result is kept for the fragment's next merge.
+    """
     if not rules_of(order.rules).rebuilds_versions:
         return merge_fragment(order, versions.store, sleep=_no_sleep)
     merged = merge_fragment(
@@ -178,34 +188,37 @@ def _merge_from_base(versions: VersionReader, order: MergeOrder) -> MergedFragme
 def _check_left_out(
     found: tuple[LeftOut, ...], recorded: tuple[LeftOut, ...], position: int
 ) -> None:
-    """The same offers are left out for the same reasons."""
-    reasons = {each.position: each.reason for each in found}
-    for each in sorted(each for each in reasons if reasons[each].startswith(MISSING)):
+    """Raises Differs unless the same offers are left out for the same reasons as on the tape."""
+    reasons = {offer.position: offer.reason for offer in found}
+    missing = [delta for delta, reason in reasons.items() if reason.startswith(MISSING)]
+    if missing:
+        delta = min(missing)
         raise BlobGone(
-            f"the recomputed merge leaves out the delta at {each}: {reasons[each]}", position
+            f"the recomputed merge leaves out the delta at {delta}: {reasons[delta]}", position
         )
     for offer in recorded:
         if offer.reason.startswith(STORE_REASONS):
             continue
         reason = reasons.pop(offer.position, None)
         if reason != offer.reason:
+            verdict = "accepts it" if reason is None else f"gives the reason: {reason}"
             raise Differs(
                 f"the tape leaves out the delta at {offer.position}: {offer.reason}; the "
-                "recomputed "
-                "merge " + ("accepts it" if reason is None else f"gives the reason: {reason}"),
+                f"recomputed merge {verdict}",
                 position,
             )
-    for each in sorted(reasons):
+    if reasons:  # left out here, but not on the tape
+        delta = min(reasons)
         raise Differs(
-            f"the recomputed merge leaves out the delta at {each}: {reasons[each]}", position
+            f"the recomputed merge leaves out the delta at {delta}: {reasons[delta]}", position
         )
 
 
 def _read_bytes(order: MergeOrder, reads: MergeReads) -> Iterator[int]:
     """The size of each blob in `reads`."""
-    for each in order.contributions:
-        if each.position in reads.deltas:
-            yield each.manifest.bytes
+    for delta in order.contributions:
+        if delta.position in reads.deltas:
+            yield delta.manifest.bytes
     if reads.base is not None:
         assert order.momentum is not None, "a merged version has momentum"
         yield order.parameters.bytes

@@ -26,7 +26,7 @@ from decodiloco.training.gpt import build_gpt
 from decodiloco.training.opening import open_built_in_run
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.blocks import fill_cache
-from replay.verify.live_verifier import start_shadow
+from replay.verify.shadow_syncer import start_shadow
 from tests.contract.secured_run import MODEL
 from tests.support import tiny_hf
 from tests.support.cases import sampled

@@ -13,7 +13,8 @@ from replay.errors import InvariantBroken
 from replay.invariants.checker import InvariantChecker
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.source import TapeSource
-from replay.verify.verification import COLUMNS, VerificationResult, verify_run
+from replay.verify.report import COLUMNS
+from replay.verify.verification import VerificationResult, verify_run
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,

@@ -16,7 +16,8 @@ from decodiloco.open_run import open_run
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.text.corpus import read_corpus
-from replay.state.rebuild import StateAt, state_at
+from replay.state.rebuild import state_at
+from replay.state.rebuilt_state import StateAt
 from replay.tape.recording import RecordOutput, record_tape
 from replay.tape.source import find_source
 from streams.envelope import Envelope

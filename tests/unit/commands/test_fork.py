@@ -32,7 +32,7 @@ from replay.cli import app
 from replay.errors import Differs
 from replay.state.blob_checks import check_tensors
 from replay.tape.source import find_source
-from replay.verify.verification import compare_with_parent
+from replay.verify.fork_parent import compare_with_parent
 from streams.errors import UsageError
 from streams.events import CheckpointStored, DeltaOffered, FragmentMerged, LearnerLeft
 from streams.memory import MemoryTape

@@ -13,13 +13,8 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
 from decodiloco.syncer.stored_states import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
-from replay.verify.live_verifier import (
-    FollowOutput,
-    LiveVerifier,
-    ShadowSyncer,
-    parse_first,
-    start_shadow,
-)
+from replay.verify.live_verifier import FollowOutput, LiveVerifier, parse_first
+from replay.verify.shadow_syncer import ShadowSyncer, start_shadow
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import TransientError

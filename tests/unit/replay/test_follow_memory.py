@@ -6,10 +6,10 @@ from functools import reduce
 
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.machine import fold, initial_state
-from replay.verify import live_verifier as shadow_module
+from replay.verify import shadow_syncer as shadow_module
 from replay.verify.event_checks import EventChecker
 from replay.verify.live_report import FollowResult, Lag, format_lag
-from replay.verify.live_verifier import ShadowSyncer
+from replay.verify.shadow_syncer import ShadowSyncer
 from streams.events import DeltaOffered, FragmentMerged, SnapshotStored
 from tests.support.builders import evaluated
 from tests.support.forged_tapes import records_of

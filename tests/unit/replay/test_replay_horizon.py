@@ -20,7 +20,8 @@ from replay.invariants.recorded_run import check_recorded_run
 from replay.state.rebuild import state_at
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import find_source
-from replay.verify.verification import report_lines, result_as_json, verify_run
+from replay.verify.report import report_lines, result_as_json
+from replay.verify.verification import verify_run
 from streams.events import FragmentMerged, HorizonRaised
 from streams.memory import MemoryHeartbeats, MemoryTape
 from tests.support.builders import horizon_raised, opened, sealed, tape_of

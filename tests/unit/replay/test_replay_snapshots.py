@@ -22,7 +22,8 @@ from decodiloco.store.blobs import put_small
 from decodiloco.store.keys import snapshot_key
 from replay.errors import Differs, NotReached, TapeCorrupt
 from replay.state.moment import Moment
-from replay.state.rebuild import FoldStart, StateAt, rebuild_state
+from replay.state.rebuild import rebuild_state
+from replay.state.rebuilt_state import FoldStart, StateAt
 from replay.tape.file import TapeFileHeader, encode_header, read_tape_file
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.file_writer import open_writer

@@ -14,7 +14,8 @@ from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.machine import fold, initial_state
 from replay.errors import Differs
 from replay.verify.event_checks import EventChecker
-from replay.verify.verification import VerificationResult, report_lines, result_as_json
+from replay.verify.report import report_lines, result_as_json
+from replay.verify.verification import VerificationResult
 from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,

@@ -14,8 +14,9 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats.tensors import encode_raw
 from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.tape.source import find_source
-from replay.verify.live_verifier import ShadowSyncer
-from replay.verify.verification import report_lines, verify_run
+from replay.verify.report import report_lines
+from replay.verify.shadow_syncer import ShadowSyncer
+from replay.verify.verification import verify_run
 from streams.events import CheckpointStored
 from tests.support.builders import checkpointed
 from tests.support.inventories import inventory_of

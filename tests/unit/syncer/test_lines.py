@@ -28,7 +28,7 @@ from replay.errors import Differs
 from replay.goodput.synthetic_cluster import SyntheticCluster, SyntheticLine
 from replay.goodput.synthetic_tape import synthetic_records
 from replay.invariants.checker import InvariantChecker
-from replay.verify.event_checks import check_decision
+from replay.verify.decision_checks import check_decision
 from streams.errors import ChainBroken
 from streams.event_parts import LineRates
 from streams.events import DeltaOffered, DeltaRefused, RoundOpened, SettingsChanged

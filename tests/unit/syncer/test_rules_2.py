@@ -17,7 +17,7 @@ from replay.diff.comparison import field_changes
 from replay.errors import Differs, InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
-from replay.verify.event_checks import check_decision
+from replay.verify.decision_checks import check_decision
 from streams.codec import decode_envelope, encode_envelope
 from streams.errors import ChainBroken
 from streams.event_parts import PARTS_MAX, LeftOut
