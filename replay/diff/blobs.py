@@ -45,80 +45,88 @@ class BlobComparison:
 
 
 def compare_copies(
-    found: BlobComparison, named: Iterable[tuple[str, Manifest]], one: BlobStore, other: BlobStore
+    found: BlobComparison,
+    named: Iterable[tuple[str, Manifest]],
+    store_a: BlobStore,
+    store_b: BlobStore,
 ) -> None:
     """Compares each blob in two stores byte for byte. Skips blobs that neither has."""
     for key, manifest in named:
-        sizes = one.size(key), other.size(key)
-        if sizes == (None, None):
+        size_a = store_a.size(key)
+        size_b = store_b.size(key)
+        if size_a is None and size_b is None:
             continue
         found.blobs += 1
-        if None in sizes:
-            found.add(key, f"only {'B' if sizes[0] is None else 'A'} has it")
+        if size_a is None or size_b is None:
+            found.add(key, f"only {'B' if size_a is None else 'A'} has it")
             continue
-        if sizes[0] != sizes[1]:
-            found.add(key, f"{sizes[0]} bytes in A, {sizes[1]} in B, {manifest.bytes} expected")
+        if size_a != size_b:
+            found.add(key, f"{size_a} bytes in A, {size_b} in B, {manifest.bytes} expected")
             continue
         found.bytes += manifest.bytes
-        at = _first_differing_byte(one, other, key, sizes[0] or 0)
-        if at is not None:
-            found.add(key, _describe_copies(one, other, key, manifest, at))
+        offset = _first_differing_byte(store_a, store_b, key, size_a)
+        if offset is not None:
+            found.add(key, _describe_copies(store_a, store_b, key, manifest, offset))
 
 
 def compare_merges(
     found: BlobComparison,
     pairs: Iterable[MergePair],
-    one: OpenWeights,
-    other: OpenWeights,
+    open_a: OpenWeights,
+    open_b: OpenWeights,
 ) -> None:
     """Measures the distance between differing parameters of versions that both runs created."""
     for pair in pairs:
         if pair.one is None or pair.other is None:
             continue
-        manifests = pair.one.event.parameters, pair.other.event.parameters
-        if manifests[0].digest == manifests[1].digest:
+        manifest_a = pair.one.event.parameters
+        manifest_b = pair.other.event.parameters
+        if manifest_a.digest == manifest_b.digest:
             continue
         found.blobs += 1
-        found.bytes += manifests[0].bytes
+        found.bytes += manifest_a.bytes
         name = f"f{pair.fragment} v{pair.version} parameters"
         try:
-            mine = one(pair.one.event)
-            theirs = other(pair.other.event)
-            if mine.names != theirs.names:
+            blob_a = open_a(pair.one.event)
+            blob_b = open_b(pair.other.event)
+            if blob_a.names != blob_b.names:
                 found.add(name, "they hold different tensors")
                 continue
-            arrays = ((each, mine.read(each), theirs.read(each)) for each in mine.names)
+            arrays = ((tensor, blob_a.read(tensor), blob_b.read(tensor)) for tensor in blob_a.names)
             found.add(name, _describe_arrays(arrays))
         except (BlobMissing, BlobCorrupt) as error:
             found.add(name, str(error))
 
 
-def _first_differing_byte(one: BlobStore, other: BlobStore, key: str, size: int) -> int | None:
+def _first_differing_byte(
+    store_a: BlobStore, store_b: BlobStore, key: str, size: int
+) -> int | None:
     for start in range(0, size, READ_BYTES):
         stop = min(start + READ_BYTES, size)
-        offset = first_difference(one.read(key, start, stop), other.read(key, start, stop))
+        offset = first_difference(store_a.read(key, start, stop), store_b.read(key, start, stop))
         if offset is not None:
             return start + offset
     return None
 
 
 def _describe_copies(
-    one: BlobStore, other: BlobStore, key: str, manifest: Manifest, at: int
+    store_a: BlobStore, store_b: BlobStore, key: str, manifest: Manifest, offset: int
 ) -> str:
     """Where two copies of a blob first differ, and which of them matches the tape."""
-    intact = _is_intact(one, key, manifest), _is_intact(other, key, manifest)
+    intact = _is_intact(store_a, key, manifest), _is_intact(store_b, key, manifest)
     verdict = {
         (True, False): "; only A's copy matches the tape",
         (False, True): "; only B's copy matches the tape",
         (False, False): "; neither copy matches the tape",
     }.get(intact, "")
-    found = _tensor_at(one, other, key, manifest, at)
+    found = _tensor_at(store_a, store_b, key, manifest, offset)
     if found is None:
-        return f"byte {at} is the first that differs{verdict}"
+        return f"byte {offset} is the first that differs{verdict}"
     entry, start = found
     stop = start + entry.stop - entry.start
-    arrays = [decode(store.read(key, start, stop), _CODECS[entry.dtype]) for store in (one, other)]
-    return _describe_arrays([(entry.name, arrays[0], arrays[1])]) + verdict
+    array_a = decode(store_a.read(key, start, stop), _CODECS[entry.dtype])
+    array_b = decode(store_b.read(key, start, stop), _CODECS[entry.dtype])
+    return _describe_arrays([(entry.name, array_a, array_b)]) + verdict
 
 
 def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
@@ -134,42 +142,43 @@ def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
 
 
 def _tensor_at(
-    one: BlobStore, other: BlobStore, key: str, manifest: Manifest, at: int
+    store_a: BlobStore, store_b: BlobStore, key: str, manifest: Manifest, offset: int
 ) -> tuple[TensorEntry, int] | None:
     """The float tensor that contains a byte of a blob, and its start offset; or None."""
-    for store in (one, other):
-        size = LENGTH_BYTES + int.from_bytes(store.read(key, 0, LENGTH_BYTES), "little")
-        if size > min(manifest.bytes, HEADER_BYTES_MAX):
+    for store in (store_a, store_b):
+        header_bytes = LENGTH_BYTES + int.from_bytes(store.read(key, 0, LENGTH_BYTES), "little")
+        if header_bytes > min(manifest.bytes, HEADER_BYTES_MAX):
             continue
         try:
-            header = parse_header(bytes(store.read(key, 0, size)), key)
+            header = parse_header(bytes(store.read(key, 0, header_bytes)), key)
         except BlobCorrupt:
             continue
         for entry in header.entries:
-            if entry.start <= at - size < entry.stop and entry.dtype in _CODECS:
-                return entry, size + entry.start
+            if entry.start <= offset - header_bytes < entry.stop and entry.dtype in _CODECS:
+                return entry, header_bytes + entry.start
     return None
 
 
 def _describe_arrays(pairs: Iterable[tuple[str, np.ndarray, np.ndarray]]) -> str:
     """The first element that differs, and the relative norm over all tensors, in float64."""
-    first, error_squares, norm_squares = "", 0.0, 0.0
-    for name, mine, theirs in pairs:
-        if mine.shape != theirs.shape:
-            return f"{name} has shape {mine.shape} in A and {theirs.shape} in B"
-        a, b = mine.reshape(-1).astype(np.float64), theirs.reshape(-1).astype(np.float64)
+    first = ""
+    error_squares = 0.0
+    norm_squares = 0.0
+    for name, array_a, array_b in pairs:
+        if array_a.shape != array_b.shape:
+            return f"{name} has shape {array_a.shape} in A and {array_b.shape} in B"
+        a = array_a.reshape(-1).astype(np.float64)
+        b = array_b.reshape(-1).astype(np.float64)
         differing = np.flatnonzero((a != b) & ~(np.isnan(a) & np.isnan(b)))
         if differing.size and not first:
-            at = int(differing[0])
-            first = f"{name}[{at}] is the first that differs, {a[at]:.8g} in A, {b[at]:.8g} in B"
+            index = int(differing[0])
+            values = f"{a[index]:.8g} in A, {b[index]:.8g} in B"
+            first = f"{name}[{index}] is the first that differs, {values}"
         with np.errstate(all="ignore"):
             error_squares += float(np.sum((a - b) ** 2))
             norm_squares += float(np.sum(a**2))
-    relative = (
-        math.sqrt(error_squares / norm_squares)
-        if norm_squares > 0
-        else math.inf
-        if error_squares
-        else 0.0
-    )
+    if norm_squares > 0:
+        relative = math.sqrt(error_squares / norm_squares)
+    else:
+        relative = math.inf if error_squares else 0.0
     return f"{first or 'same values, different bytes'}; |A - B| / |A| = {relative:.3g}"

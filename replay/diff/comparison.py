@@ -2,24 +2,19 @@
 
 Tapes of one run start with the same record and are compared by digest. Tapes of different runs
 share no digest and are compared by event.
-
-`field_changes` lists the fields in which two nested values differ.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields, is_dataclass
-from typing import Any
-
-from pydantic import BaseModel
+from dataclasses import dataclass, field
 
 from decodiloco.monitor.status.describe import format_count
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import Learner, Round, RunState
 from decodiloco.store.run.opening import Opening
+from replay.diff.field_changes import DIGITS, FieldChange, field_changes
 from replay.diff.merges import MergeCollector, MergePair, pair_merges
 from streams.envelope import Envelope
 from streams.errors import ChainBroken
@@ -27,19 +22,15 @@ from streams.events import DeltaOffered, EvaluationReported, FragmentMerged, Run
 
 StateSummary = Mapping[str, str]
 
-DIGITS = 16
-_ABSENT = object()  # stands for a field that one side lacks
-TEXT_MAX = 120
-
 
 def summarize_state(state: RunState) -> StateSummary:
     """One line each for the run, its versions, its digest, every round and every learner."""
     unit = state.config.work_unit
+    leader = f", led by {state.leader}" if state.leader else ""
     lines = {
         "run": (
             f"merge {state.step}, {format_count(state.tokens)} {unit} trained, fence {state.fence}"
-            + (f", led by {state.leader}" if state.leader else "")
-            + _format_closing(state)
+            f"{leader}{_format_closing(state)}"
         ),
         "versions": " ".join(map(str, state.versions)),
         "state digest": state_digest(state).hex()[:DIGITS],
@@ -63,8 +54,11 @@ def _format_closing(state: RunState) -> str:
 
 
 def _format_round(state: RunState, round_: Round) -> str:
+    """A round's line: its fragment and version, whether it is open, and whose deltas it has."""
     if round_.is_open:
-        offers = [(each.position, each.learner) for each in state.waiting_offers(round_.fragment)]
+        offers = [
+            (offer.position, offer.learner) for offer in state.waiting_offers(round_.fragment)
+        ]
         status = f"open since {round_.since}, in: "
     else:
         offers = [
@@ -104,6 +98,7 @@ class ComparedTape:
         return next(self.records, None)
 
     def add(self, envelope: Envelope) -> None:
+        """Updates the totals with the next record."""
         self.event_count = envelope.position
         self.merges.add(envelope)
         match envelope.event:
@@ -163,23 +158,26 @@ class Comparison:
     @property
     def length_difference(self) -> int:
         """The first tape's length minus the second's."""
-        return self.sides[0].event_count - self.sides[1].event_count
+        side_a, side_b = self.sides
+        return side_a.event_count - side_b.event_count
 
 
 def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
     """Reads both tapes to the end and compares them."""
-    first, record_b = one.next(), other.next()
-    assert first is not None and record_b is not None, "a tape holds at least RunOpened"
-    same_run = first.digest == record_b.digest
-    opening = () if same_run else _opening_changes(one, first, other, record_b)
-    for side, opened in ((one, first), (other, record_b)):
+    first_a = one.next()
+    first_b = other.next()
+    assert first_a is not None and first_b is not None, "a tape holds at least RunOpened"
+    same_run = first_a.digest == first_b.digest
+    opening = () if same_run else _opening_changes(one, first_a, other, first_b)
+    for side, opened in ((one, first_a), (other, first_b)):
         side.add(opened)
         if side.opening is not None:
             side.state = _next_state(initial_state(side.opening), opened)
-    agreed = AgreedPoint(1, first.time_seconds, 0)
+    agreed = AgreedPoint(1, first_a.time_seconds, 0)
     divergence = None
     while True:
-        record_a, record_b = one.next(), other.next()
+        record_a = one.next()
+        record_b = other.next()
         if record_a is None or record_b is None:
             break
         if not _is_same(record_a, record_b, same_run):
@@ -209,7 +207,7 @@ def _is_same(one: Envelope, other: Envelope, same_run: bool) -> bool:
 
 
 def _next_state(state: RunState | None, envelope: Envelope) -> RunState | None:
-    """None if the event cannot be folded; `replay verify` explains why."""
+    """Folds one event. None if that is impossible; `replay verify` explains why."""
     if state is None:
         return None
     try:
@@ -225,7 +223,9 @@ def _find_divergence(
     record_b: Envelope,
     same_run: bool,
 ) -> Divergence:
-    summaries = [summarize_state(side.state) if side.state else None for side in (one, other)]
+    """Describes the first two records that differ: their fields, and the states before them."""
+    state_a = summarize_state(one.state) if one.state else None
+    state_b = summarize_state(other.state) if other.state else None
     changes = [
         *field_changes(record_a.event.kind, record_b.event.kind, "kind"),
         *field_changes(record_a.fence, record_b.fence, "fence"),
@@ -236,95 +236,26 @@ def _find_divergence(
         for name in ("writer", "time_seconds", "source"):
             changes += field_changes(getattr(record_a, name), getattr(record_b, name), name)
     offers = (dict(one.merges.offers), dict(other.merges.offers))
-    return Divergence(record_a, record_b, tuple(changes), (summaries[0], summaries[1]), offers)
+    return Divergence(record_a, record_b, tuple(changes), (state_a, state_b), offers)
 
 
 def _opening_changes(
-    one: ComparedTape, first: Envelope, other: ComparedTape, record_b: Envelope
+    one: ComparedTape, first_a: Envelope, other: ComparedTape, first_b: Envelope
 ) -> tuple[FieldChange, ...]:
     """How two openings differ: settings, tensors and initial fragments, where known."""
     changes: list[FieldChange] = []
     if one.opening is not None and other.opening is not None:
-        a, b = one.opening, other.opening
-        changes += field_changes(a.run, b.run, "run")
-        changes += field_changes(_tensors(a), _tensors(b), "tensors")
-        changes += field_changes(a.fragments, b.fragments, "first fragments")
-    changes += field_changes(first.event, record_b.event, "run_opened")
+        opening_a = one.opening
+        opening_b = other.opening
+        changes += field_changes(opening_a.run, opening_b.run, "run")
+        changes += field_changes(_tensors(opening_a), _tensors(opening_b), "tensors")
+        changes += field_changes(opening_a.fragments, opening_b.fragments, "first fragments")
+    changes += field_changes(first_a.event, first_b.event, "run_opened")
     if not changes:
         for name in ("fence", "writer", "time_seconds"):
-            changes += field_changes(getattr(first, name), getattr(record_b, name), name)
+            changes += field_changes(getattr(first_a, name), getattr(first_b, name), name)
     return tuple(changes)
 
 
 def _tensors(opening: Opening) -> dict[str, object]:
     return {tensor.name: tensor for tensor in opening.layout.tensors}
-
-
-@dataclass(frozen=True, slots=True)
-class FieldChange:
-    """The path of a differing field and its value on each side."""
-
-    path: str
-    one: str
-    other: str
-
-    def __str__(self) -> str:
-        return f"{self.path}: {self.one} -> {self.other}"
-
-
-def field_changes(one: object, other: object, path: str = "") -> Iterator[FieldChange]:
-    """The differing leaves of two values, in the first value's order.
-
-    Descends into models, dataclasses, mappings and sequences. A missing field is `absent`.
-    """
-    parts, others = _parts(one), _parts(other)
-    if parts is None or others is None:
-        is_nan = all(isinstance(each, float) and math.isnan(each) for each in (one, other))
-        if (one != other and not is_nan) or type(one) is not type(other):
-            yield FieldChange(path, format_value(one), format_value(other))
-        return
-    for name in (*parts, *(name for name in others if name not in parts)):
-        mine, theirs = parts.get(name, _ABSENT), others.get(name, _ABSENT)
-        yield from field_changes(mine, theirs, _child_path(path, name))
-
-
-def format_value(value: object) -> str:
-    """A short text for a value; digests are cut to their first digits."""
-    match value:
-        case _ if value is _ABSENT:
-            text = "absent"
-        case bytes():
-            text = value.hex()[:DIGITS] or "empty"
-        case str():
-            text = value
-        case _:
-            parts = _parts(value)
-            text = repr(value) if parts is None else _format_parts(value, parts)
-    return text if len(text) <= TEXT_MAX else text[: TEXT_MAX - 1] + "…"
-
-
-def _format_parts(value: object, parts: Mapping[str | int, object]) -> str:
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(format_value(each) for each in parts.values()) + "]"
-    return "{" + ", ".join(f"{name} {format_value(each)}" for name, each in parts.items()) + "}"
-
-
-def _parts(value: object) -> Mapping[str | int, Any] | None:
-    """The children of a container by name or index; None for a leaf."""
-    match value:
-        case BaseModel():
-            return {name: getattr(value, name) for name in type(value).model_fields}
-        case list() | tuple():
-            return dict(enumerate(value))
-        case dict():
-            return value
-        case _ if is_dataclass(value):
-            return {each.name: getattr(value, each.name) for each in fields(value)}
-        case _:
-            return None
-
-
-def _child_path(path: str, name: str | int) -> str:
-    if isinstance(name, int):
-        return f"{path}[{name}]"
-    return f"{path}.{name}" if path else name

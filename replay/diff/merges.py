@@ -45,7 +45,8 @@ class MergePair:
         """The aspects in which the two merges differ."""
         if self.one is None or self.other is None:
             return ("made by one only",)
-        one, other = _aspects(self.one), _aspects(self.other)
+        one = _aspects(self.one)
+        other = _aspects(self.other)
         return tuple(name for name in one if one[name] != other[name])
 
 
@@ -60,7 +61,8 @@ class MergeCollector:
 
     def start_collecting(self) -> None:
         """Called at the divergence."""
-        self.is_collecting, self.count = True, 0
+        self.is_collecting = True
+        self.count = 0
 
     def add(self, envelope: Envelope) -> None:
         """Processes the next event. An offer is remembered until it is settled."""
@@ -70,10 +72,10 @@ class MergeCollector:
         elif isinstance(event, FragmentMerged):
             self.count += 1
             if self.is_collecting and len(self.collected) < MERGES_MAX:
-                self.collected[event.fragment, event.version] = self._merge_of(
-                    envelope.position, event
-                )
-            self._drop_offers((*event.contributions, *(each.position for each in event.left_out)))
+                merge = self._merge_of(envelope.position, event)
+                self.collected[event.fragment, event.version] = merge
+            self._drop_offers(event.contributions)
+            self._drop_offers(tuple(offer.position for offer in event.left_out))
         elif isinstance(event, WindowClosed):
             self._drop_offers(event.superseded)
 
@@ -82,24 +84,28 @@ class MergeCollector:
             self.offers.pop(position, None)
 
     def _merge_of(self, position: int, event: FragmentMerged) -> ComparedMerge:
-        offers = [self.offers[each] for each in event.contributions if each in self.offers]
+        """A merge with its contributors' normalized weights, and the learners that it left out."""
+        offers = [self.offers[delta] for delta in event.contributions if delta in self.offers]
         total = sum((_weight_of(offer, event) for offer in offers), Fraction(0))
         shares = tuple(
             MergeShare(offer, _weight_of(offer, event) / total if total else Fraction(0))
             for offer in sorted(offers, key=lambda offer: offer.learner)
         )
         left_out = tuple(
-            (self.offers[each.position].learner, each.reason)
-            for each in event.left_out
-            if each.position in self.offers
+            (self.offers[excluded.position].learner, excluded.reason)
+            for excluded in event.left_out
+            if excluded.position in self.offers
         )
         return ComparedMerge(position, event, shares, left_out)
 
 
 def pair_merges(one: MergeCollector, other: MergeCollector) -> tuple[MergePair, ...]:
     """Pairs the collected merges by fragment and version, in tape order."""
-    names = {**dict.fromkeys(one.collected), **dict.fromkeys(other.collected)}
-    pairs = [MergePair(*name, one.collected.get(name), other.collected.get(name)) for name in names]
+    versions = dict.fromkeys([*one.collected, *other.collected])
+    pairs = [
+        MergePair(*version, one.collected.get(version), other.collected.get(version))
+        for version in versions
+    ]
     return tuple(sorted(pairs, key=_first_position))
 
 
@@ -107,7 +113,8 @@ def first_differing(pairs: tuple[MergePair, ...], limit: int) -> tuple[MergePair
     """The first differing merge of each fragment, for at most `limit` fragments."""
     found: dict[int, MergePair] = {}
     for pair in pairs:
-        if pair.differences and pair.fragment not in found and len(found) < limit:
+        is_first_of_fragment = pair.differences and pair.fragment not in found
+        if is_first_of_fragment and len(found) < limit:
             found[pair.fragment] = pair
     return tuple(found.values())
 
@@ -126,9 +133,12 @@ def _weight_of(offer: DeltaOffered, merged: FragmentMerged) -> Fraction:
 
 
 def _aspects(merge: ComparedMerge) -> dict[str, object]:
+    """What two merges are compared by, under the names that the report shows."""
     offers = [share.offer for share in merge.shares]
     return {
-        "contributions": [(o.learner, o.learner_step, o.inner_steps, o.tokens) for o in offers],
+        "contributions": [
+            (offer.learner, offer.learner_step, offer.inner_steps, offer.tokens) for offer in offers
+        ],
         "weights": [(share.offer.learner, share.weight) for share in merge.shares],
         "deltas": [offer.manifest for offer in offers],
         "left out": merge.left_out,

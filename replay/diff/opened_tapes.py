@@ -20,7 +20,7 @@ from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
 from replay.diff.blobs import BlobComparison, compare_copies, compare_merges
 from replay.diff.comparison import ComparedTape, Comparison
-from replay.diff.merges import first_differing
+from replay.diff.merges import ComparedMerge, first_differing
 from replay.errors import TapeCorrupt, TapeUnsealed
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.checkpoints import is_deleted_from
@@ -87,11 +87,12 @@ def open_tapes(one: TapeSource, other: TapeSource) -> tuple[OpenedTape, OpenedTa
 
     Raises Corrupt for an invalid first record, and TransientError for an unreachable tape.
     """
-    mine, theirs = _open_one(one), _open_one(other)
-    same = mine.opened.opening == theirs.opened.opening
-    mine.opening = mine.opening or (theirs.opening if same else None)
-    theirs.opening = theirs.opening or (mine.opening if same else None)
-    return mine, theirs
+    tape_a = _open_one(one)
+    tape_b = _open_one(other)
+    if tape_a.opened.opening == tape_b.opened.opening:  # then either store can supply it
+        tape_a.opening = tape_a.opening or tape_b.opening
+        tape_b.opening = tape_b.opening or tape_a.opening
+    return tape_a, tape_b
 
 
 def read_available(source: TapeSource, notes: list[str]) -> Iterator[Envelope]:
@@ -103,6 +104,7 @@ def read_available(source: TapeSource, notes: list[str]) -> Iterator[Envelope]:
 
 
 def _open_one(source: TapeSource) -> OpenedTape:
+    """Opens a tape and, if possible, its store. A store that cannot be read becomes a note."""
     notes: list[str] = []
     records = read_available(source, notes)
     first = next(records, None)
@@ -132,54 +134,55 @@ def compare_stores(
         note("no bytes are compared: a store is not found")
         return None
     compared = BlobComparison()
-    horizons = [each.horizon() for each in tapes]
-    if any(horizon.position for horizon in horizons):
-        positions = (
-            f"A's is position {horizons[0].position}, B's is position {horizons[1].position}"
-        )
+    horizon_a = one.horizon()
+    horizon_b = other.horizon()
+    horizons = (horizon_a, horizon_b)
+    if horizon_a.position or horizon_b.position:
+        positions = f"A's is position {horizon_a.position}, B's is position {horizon_b.position}"
         note(f"bytes beyond a horizon are not compared: {positions}")
     if comparison.same_run and one.store.url == other.store.url:
         note(f"both tapes name one store, {one.store.url}; name a copy of it with --store-b")
     elif comparison.same_run:
 
         def named() -> Iterator[tuple[str, Manifest]]:
+            """The blobs that the common events name, except those that retention has deleted."""
             for envelope in islice(read_available(one.source, []), comparison.agreed.position):
                 report_progress(envelope.position, comparison.agreed.position)
                 if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
                     continue
-                if _is_deleted_checkpoint(envelope.event, tapes) or _is_dropped(
-                    envelope.event, tapes
-                ):
+                event = envelope.event
+                if _is_deleted_checkpoint(event, tapes) or _is_dropped(event, tapes):
                     continue
-                yield from blobs_named_by(one.source.run, envelope.event, one.opening)
+                yield from blobs_named_by(one.source.run, event, one.opening)
 
         compare_copies(compared, named(), one.store, other.store)
     shown = [
         pair
         for pair in first_differing(comparison.pairs, merges)
-        if all(
-            merge is None or horizon.has_blobs_at(merge.position)
-            for merge, horizon in zip((pair.one, pair.other), horizons, strict=True)
-        )
+        if _is_kept(pair.one, horizon_a) and _is_kept(pair.other, horizon_b)
     ]
     compare_merges(compared, shown, one.open_weights, other.open_weights)
     return compared
 
 
+def _is_kept(merge: ComparedMerge | None, horizon: BlobHorizon) -> bool:
+    return merge is None or horizon.has_blobs_at(merge.position)
+
+
 def _is_deleted_checkpoint(event: Event, tapes: Iterable[OpenedTape]) -> bool:
     """Whether retention has deleted this checkpoint in one of the stores."""
     return any(
-        is_deleted_from(each.store, each.opening.run, event)
-        for each in tapes
-        if each.store is not None and each.opening is not None
+        is_deleted_from(tape.store, tape.opening.run, event)
+        for tape in tapes
+        if tape.store is not None and tape.opening is not None
     )
 
 
 def _is_dropped(event: Event, tapes: Iterable[OpenedTape]) -> bool:
     """Whether one of the stores lacks this stored version: a later one may have replaced it."""
     return isinstance(event, VersionStored) and any(
-        each.store.size(key) is None
-        for each in tapes
-        if each.store is not None
-        for key, _ in blobs_named_by(each.source.run, event)
+        tape.store.size(key) is None
+        for tape in tapes
+        if tape.store is not None
+        for key, _ in blobs_named_by(tape.source.run, event)
     )

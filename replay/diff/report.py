@@ -7,13 +7,16 @@ from dataclasses import replace
 from fractions import Fraction
 
 from decodiloco.monitor.status.describe import format_count
-from replay.diff.comparison import ComparedTape, Comparison, Divergence, FieldChange, learner_key
+from replay.diff.comparison import ComparedTape, Comparison, Divergence, learner_key
+from replay.diff.field_changes import FieldChange
 from replay.diff.merges import MERGES_MAX, ComparedMerge, MergePair, MergeShare, first_differing
 from replay.tables.events import ColumnWidths, format_row, format_time_of_day, make_row
 
 CHANGES_MAX = 6
 FRACTION_LENGTH_MAX = 15
-SAME, ONE, OTHER = "  ", "- ", "+ "
+SAME = "  "
+ONE = "- "
+OTHER = "+ "
 SIDE_NAMES = ("A", "B")
 
 
@@ -47,7 +50,7 @@ def comparison_as_json(comparison: Comparison, merges_max: int) -> dict[str, obj
     return {
         "agrees": comparison.agrees,
         "same_run": comparison.same_run,
-        "opening": [_change_as_json(each) for each in comparison.opening],
+        "opening": [_change_as_json(change) for change in comparison.opening],
         "agreed_position": comparison.agreed.position,
         "agreed_step": comparison.agreed.step,
         "facts": [side.event_count for side in comparison.sides],
@@ -64,17 +67,19 @@ def side_by_side(one: Mapping[str, str], other: Mapping[str, str]) -> Iterator[s
     names = [*one, *(name for name in other if name not in one)]
     width = max((len(name) for name in names), default=0)
     for name in names:
-        mine, theirs = one.get(name), other.get(name)
-        if mine == theirs:
-            yield f"{SAME}  {name:{width}}  {mine}"
+        line_a = one.get(name)
+        line_b = other.get(name)
+        if line_a == line_b:
+            yield f"{SAME}  {name:{width}}  {line_a}"
             continue
-        if mine is not None:
-            yield f"{ONE}  {name:{width}}  {mine}"
-        if theirs is not None:
-            yield f"{OTHER}  {name:{width}}  {theirs}"
+        if line_a is not None:
+            yield f"{ONE}  {name:{width}}  {line_a}"
+        if line_b is not None:
+            yield f"{OTHER}  {name:{width}}  {line_b}"
 
 
 def _format_side(side: ComparedTape) -> str:
+    """A tape's totals: its run, events, merges and last evaluation."""
     loss = "" if side.loss is None else f", loss {side.loss:.4f}"
     if side.loss is not None and side.opening and side.opening.run.evaluates_reward:
         loss = f", score {-side.loss:.4f}"
@@ -102,12 +107,13 @@ def _end_lines(comparison: Comparison) -> Iterator[str]:
     if longer == 0:
         yield "both tapes end there"
         return
-    name, short = ("A", "B") if longer > 0 else ("B", "A")
+    longer_name, shorter_name = ("A", "B") if longer > 0 else ("B", "A")
     more = _format_event_count(abs(longer))
-    yield f"{short} ends there; {name} continues for {more}"
+    yield f"{shorter_name} ends there; {longer_name} continues for {more}"
 
 
 def _divergence_lines(divergence: Divergence, comparison: Comparison) -> Iterator[str]:
+    """The two records that differ, their differing fields, and the states before them."""
     position = divergence.one.position
     yield f"they diverge at position {position}"
     for prefix, record, offers in zip(
@@ -131,21 +137,22 @@ def _divergence_lines(divergence: Divergence, comparison: Comparison) -> Iterato
 
 
 def _change_lines(changes: Sequence[FieldChange]) -> Iterator[str]:
-    for each in changes[:CHANGES_MAX]:
-        yield f"    {each}"
+    for change in changes[:CHANGES_MAX]:
+        yield f"    {change}"
     if len(changes) > CHANGES_MAX:
         yield f"    and {len(changes) - CHANGES_MAX} more (--json lists all)"
 
 
 def _consequence_lines(comparison: Comparison, merges_max: int) -> Iterator[str]:
+    """How the merges after the divergence compare, with the first that differs per fragment."""
     by_both = [pair for pair in comparison.pairs if pair.one and pair.other]
     same = sum(1 for pair in by_both if not pair.differences)
-    a, b = (side.merges.count for side in comparison.sides)
+    merges_a, merges_b = (side.merges.count for side in comparison.sides)
     yield (
-        f"merges from there on: A {a}, B {b}; "
+        f"merges from there on: A {merges_a}, B {merges_b}; "
         f"{same} of the {len(by_both)} that both made are the same"
     )
-    if max(a, b) > MERGES_MAX:
+    if max(merges_a, merges_b) > MERGES_MAX:
         yield f"only the first {MERGES_MAX:,} of each side were compared"
     opening = comparison.sides[0].opening
     unit = opening.run.work_unit if opening else "tokens"
@@ -159,6 +166,7 @@ def _consequence_lines(comparison: Comparison, merges_max: int) -> Iterator[str]
 
 
 def _merge_lines(merge: ComparedMerge | None, unit: str) -> dict[str, str]:
+    """The labelled lines of one merge: its result, each contribution, and those left out."""
     if merge is None:
         return {"merge": "not made"}
     event = merge.event
@@ -193,7 +201,7 @@ def _divergence_as_json(divergence: Divergence) -> dict[str, object]:
     return {
         "position": divergence.one.position,
         "kinds": [divergence.one.event.kind, divergence.other.event.kind],
-        "changed": [_change_as_json(each) for each in divergence.changed],
+        "changed": [_change_as_json(change) for change in divergence.changed],
         "knew": [None if state is None else dict(state) for state in divergence.states],
     }
 

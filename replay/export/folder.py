@@ -42,7 +42,8 @@ def staged_folder(folder: Path) -> Iterator[Path]:
             descriptor = os.open(folder, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if others := {path.name for path in folder.iterdir()} - {STAGING, "lost+found"}:
+            others = {path.name for path in folder.iterdir()} - {STAGING, "lost+found"}
+            if others:
                 raise UsageError(
                     f"folder {folder} is not empty (it has {min(others)}); delete it, or name "
                     "another one with -o"
@@ -53,14 +54,17 @@ def staged_folder(folder: Path) -> Iterator[Path]:
             staging.mkdir()
             stack.callback(shutil.rmtree, staging, ignore_errors=True)
             yield staging
-            for path in sorted(
-                staging.iterdir(), key=lambda path: path.name in (CONFIG, ADAPTER_CONFIG)
-            ):
-                path.rename(folder / path.name)
+            _move_files(staging, folder)
     except BlockingIOError:
         raise Unwritable(f"folder {folder}: another export is writing it") from None
     except OSError as error:
         raise Unwritable(f"folder {folder}: {error}; name another one with -o") from None
+
+
+def _move_files(staging: Path, folder: Path) -> None:
+    """Moves the config last, so that a folder with a config is complete."""
+    for path in sorted(staging.iterdir(), key=lambda path: path.name in (CONFIG, ADAPTER_CONFIG)):
+        path.rename(folder / path.name)
 
 
 def write_model(
@@ -80,7 +84,7 @@ def write_model(
     if len(shards) > 1:
         index = {
             "metadata": {"total_size": sum(tensor.size_bytes for tensor in model.tensors)},
-            "weight_map": {each.name: name for name, shard in shards.items() for each in shard},
+            "weight_map": {tensor.name: name for name, shard in shards.items() for tensor in shard},
         }
         files[WEIGHTS_INDEX] = encode_json(index)
     for name, payload in files.items():
@@ -95,7 +99,7 @@ def write_model(
 
 
 def _split(tensors: Sequence[LazyTensor], shard_bytes_max: int) -> dict[str, list[LazyTensor]]:
-    """The tensors by file name. A tensor above the limit gets a file of its own."""
+    """Packs the tensors into shards, by file name. One above the limit gets a file of its own."""
     shards: list[list[LazyTensor]] = []
     free_bytes = -1
     for tensor in tensors:

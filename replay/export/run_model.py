@@ -22,18 +22,17 @@ PEFT_PREFIX = "base_model.model."  # before the names of the base model
 
 def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> ExportedModel:
     """The transformers model of a run, or its PEFT adapter."""
-    names = [(each.name, *each.aliases) for each in state.opening.layout.model_tensors]
+    names = [(tensor.name, *tensor.aliases) for tensor in state.opening.layout.model_tensors]
     trained = Trained(state.lazy_parameters(), names)
     named = None if like is None else named_template(like)
-    if state.opening.adapter or (
-        named and ADAPTER_CONFIG in named.files and CONFIG not in named.files
-    ):
+    is_like_an_adapter = named and ADAPTER_CONFIG in named.files and CONFIG not in named.files
+    if state.opening.adapter or is_like_an_adapter:
         model = _adapter(state, named, trained, note, merged)
         is_scripted = state.opening.run.is_scripted
         return _with_statistics(model, state.lazy_statistics(note), note) if is_scripted else model
     if state.opening.run.is_scripted:
         statistics = state.lazy_statistics(note)
-        names += [(each.name,) for each in statistics]
+        names += [(tensor.name,) for tensor in statistics]
         trained = Trained([*trained.tensors, *statistics], names)
     if config := state.opening.model_config:  # that of `--like` may be for another head
         template = (named or _script_template(state)).with_config(json.loads(config))
@@ -49,8 +48,10 @@ def _with_statistics(
     model: ExportedModel, statistics: list[LazyTensor], note: Notify
 ) -> ExportedModel:
     """Gives a base with a merged adapter the running statistics that it was trained with."""
-    by_name = {each.name.removeprefix(PEFT_PREFIX): each for each in statistics}
-    tensors = [replace(by_name.pop(each.name, each), name=each.name) for each in model.tensors]
+    by_name = {tensor.name.removeprefix(PEFT_PREFIX): tensor for tensor in statistics}
+    tensors = [
+        replace(by_name.pop(tensor.name, tensor), name=tensor.name) for tensor in model.tensors
+    ]
     if by_name:
         note(
             f"the export omits {len(by_name)} running statistics that training has changed, such "
@@ -60,7 +61,7 @@ def _with_statistics(
 
 
 def _script_template(state: StateAt) -> Template:
-    """A run has only the config, which is enough if it has trained all tensors."""
+    """The template for a script's model without `--like`: enough if all tensors were trained."""
     if untrained := state.opening.untrained:
         raise NotExportable(
             f"run {state.run} does not hold {untrained[0].name}, which its script did not train; "
@@ -72,6 +73,10 @@ def _script_template(state: StateAt) -> Template:
 def _adapter(
     state: StateAt, like: Template | None, trained: Trained, note: Notify, merged: bool
 ) -> ExportedModel:
+    """The run's PEFT adapter, or with `merged` its base model with the adapter merged in.
+
+    The base is the one stored with the run, else `like`, else the one that the adapter names.
+    """
     if not find_spec("peft"):
         raise NotExportable(f"run {state.run} trains an adapter: pip install 'decodiloco[hf]'")
     from decodiloco.training.export.adapter import Adapter
@@ -83,9 +88,12 @@ def _adapter(
     if is_stored:
         base = stored_template(state.model_files())
     elif like and CONFIG in like.files:
-        base, folder = like, Path(like.description).expanduser()
+        base = like
+        folder = Path(like.description).expanduser()
         name, _, revision = like.description.partition("@")
-        name, revision = (str(folder.resolve()), "") if folder.is_dir() else (name, revision)
+        if folder.is_dir():
+            name = str(folder.resolve())
+            revision = ""
         config |= {"base_model_name_or_path": name, "revision": revision or None}
     else:
         base = _named_base(config, state.run)
@@ -93,7 +101,7 @@ def _adapter(
     adapter = Adapter(config, base, trained)
     if not merged:
         name = config.get("base_model_name_or_path") or ""
-        if any(each.quantization for each in state.opening.untrained or ()):
+        if any(tensor.quantization for tensor in state.opening.untrained or ()):
             note("the adapter was trained on a quantized base; quantize yours, or use --merged")
         if not is_stored:
             adapter.check_base(state.opening.untrained or (), note)
@@ -108,8 +116,11 @@ def _adapter(
 
 
 def _named_base(config: dict[str, Any], run: str) -> Template:
-    name, revision = config.get("base_model_name_or_path"), config.get("revision")
-    if not name or (name.startswith(("/", ".")) and not Path(name).is_dir()):
+    """The base model that an adapter's config names. Raises NotExportable if it is not found."""
+    name = config.get("base_model_name_or_path")
+    revision = config.get("revision")
+    is_missing_folder = name and name.startswith(("/", ".")) and not Path(name).is_dir()
+    if not name or is_missing_folder:
         problem = f"its base {name} is not on this machine" if name else "does not name its base"
         raise NotExportable(
             f"run {run} trains an adapter, and {problem}; name that model with --like, or use "

@@ -31,21 +31,23 @@ from decodiloco.store.keys import (
 from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.invariants.reference_merge import (
+from replay.invariants.reference_gates import (
     NORM_MIN,
-    ROBUST_RULES,
     WHOLE,
     NormHistory,
     ReferenceWindow,
     Tensors,
-    after_warmup,
-    by_work,
-    cooled_rates,
     fades_min,
     find_outlier,
     positive_median,
-    relative_step,
     remember,
+)
+from replay.invariants.reference_merge import (
+    ROBUST_RULES,
+    after_warmup,
+    by_work,
+    cooled_rates,
+    relative_step,
     stepped_gradient,
 )
 from replay.invariants.versions import version_name
@@ -59,6 +61,10 @@ from streams.manifest import Manifest
 Float64s = npt.NDArray[np.float64]
 
 DIRECTION_NORM_MIN = 2.0**-20
+# Without a gradient, an optimizer's momentum still moves a tensor by about four steps. A delta of
+# at least eight steps that is no longer than that counts as idle.
+COASTING_STEPS = 4.1
+COASTING_INNER_STEPS_MIN = 8
 TOLERANCE = 1e-4  # relative to a tensor's largest value: some hundred times the float32 rounding
 
 
@@ -66,6 +72,13 @@ class _FragmentState(NamedTuple):
     parameters: Tensors
     momentum: Tensors
     residual: Tensors  # empty without a patch
+
+
+class _MergeBlobs(NamedTuple):
+    report: Report
+    before: _FragmentState
+    after: _FragmentState
+    stepped: Tensors  # the parameters after the exact outer step
 
 
 class BlobsBeforeEvents(Invariant):
@@ -77,7 +90,9 @@ class BlobsBeforeEvents(Invariant):
         self, store: BlobStore, is_excused: Callable[[str], bool], horizon: BlobHorizon = NO_HORIZON
     ) -> None:
         super().__init__()
-        self._store, self._is_excused, self._horizon = store, is_excused, horizon
+        self._store = store
+        self._is_excused = is_excused
+        self._horizon = horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         if not self._horizon.has_blobs_at(envelope.position):
@@ -100,28 +115,32 @@ class MergeMatchesDeltas(Invariant):
 
     def __init__(self, store: BlobStore, horizon: BlobHorizon = NO_HORIZON) -> None:
         super().__init__()
-        self._store, self._horizon = store, horizon
+        self._store = store
+        self._horizon = horizon
         self._versions = VersionReader(store)
         self._merges: dict[int, FragmentMerged] = {}  # the newest of each fragment
         self._histories: dict[int, NormHistory] = {}
         self._reports: dict[int, Report] = {}  # the newest of each fragment
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        """Reads a merge's blobs, and checks its weights, its gates and each of its tensors."""
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, FragmentMerged):
             return
         previous = self._merges.get(event.fragment)
         self._merges[event.fragment] = event
         if not self._horizon.is_complete_at(position):
             return
-        offers = [ledger.offers[each] for each in event.contributions]
+        offers = [ledger.offers[delta] for delta in event.contributions]
         run = ledger.opening.run.name
         try:
             if previous and event.fragment not in self._reports:  # it is below the horizon
                 self._reports[event.fragment] = self._read_report(run, previous)
                 self._histories[event.fragment] = NormHistory.of(self._reports[event.fragment])
             activities = self._read_activities(run, offers) if ledger.rules >= 4 else None
-            report = self._reports[event.fragment] = self._read_report(run, event)
+            report = self._read_report(run, event)
+            self._reports[event.fragment] = report
             deltas = [self._read(key_of_offer(run, offer), offer.manifest) for offer in offers]
             before = self._read_state(ledger, event.fragment, previous)
             after = self._read_state(ledger, event.fragment, event)
@@ -131,51 +150,76 @@ class MergeMatchesDeltas(Invariant):
             return
         shares = self._check_weights(ledger, event, report, position)
         round_ = ledger.rounds[event.round]
-        config, steps = round_.config, [each.inner_steps for each in offers]
+        steps = [offer.inner_steps for offer in offers]
         history = self._histories.setdefault(event.fragment, NormHistory())
         window = ReferenceWindow(ledger.rules, deltas, steps, history, activities)
-        unlike = [i for i, at in enumerate(event.contributions) if at in round_.unlike]
-        fault = find_outlier(window, config.gates, event.left_out, before.parameters, unlike)
+        old = [index for index, delta in enumerate(event.contributions) if delta in round_.too_old]
+        fault = find_outlier(window, round_.config.gates, event.left_out, before.parameters, old)
         self.require(not fault, fault, position)
-        tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
+        blobs = _MergeBlobs(report, before, after, stepped)
+        self._check_tensors(ledger, event, window, shares, blobs, position)
+
+    def _check_tensors(
+        self,
+        ledger: Ledger,
+        event: FragmentMerged,
+        window: ReferenceWindow,
+        shares: list[float],
+        blobs: _MergeBlobs,
+        position: int,
+    ) -> None:
+        """Clips, averages and steps each tensor again, and compares it with the stored result.
+
+        docs/explanation/outer-step.md has the formulas. `shares` are the normalized weights.
+        """
+        report, before, after, stepped = blobs
+        config = ledger.rounds[event.round].config
+        tensors = ledger.opening.layout.tensors_of(event.fragment)
+        bound = config.merge.norm_clip
         clips = window.clip(tensors, math.inf if bound == "none" else bound, before.parameters)
-        mean_steps = float(np.dot(shares, steps))
-        held = event.attendance * mean_steps
-        usual = max(event.cycle_steps, positive_median(history.window_steps))
-        work = 1.0 if config.outer.method == "nesterov" else held / usual
-        remember(history.window_steps, held)
-        fades = fades_min(deltas) if event.cycle_steps else 1.0
+        mean_steps = float(np.dot(shares, window.steps))
+        window_steps = event.attendance * mean_steps
+        usual_steps = max(event.cycle_steps, positive_median(window.history.window_steps))
+        work = 1.0 if config.outer.method == "nesterov" else window_steps / usual_steps
+        remember(window.history.window_steps, window_steps)
+        fades = fades_min(window.deltas) if event.cycle_steps else 1.0
+        cooldowns = [ledger.offers[delta].cooldown for delta in event.contributions]
         for tensor, reported in zip(tensors, report.tensors, strict=True):
             name = tensor.name
-            merged = [stepped[name], after.momentum[name]]
-            self.require(bool(np.isfinite(merged).all()), f"{name} is not finite", position)
+            is_finite = bool(np.isfinite([stepped[name], after.momentum[name]]).all())
+            self.require(is_finite, f"{name} is not finite", position)
             clipped = [
-                c * d[name].astype(np.float64) for c, d in zip(clips[name], deltas, strict=True)
+                factor * delta[name].astype(np.float64)
+                for factor, delta in zip(clips[name], window.deltas, strict=True)
             ]
-            least = 1.0 if tensor.rule in ROBUST_RULES else fades
-            says = np.clip(np.multiply(4, clips[name]), least, 1.0) * shares
-            mean, plain = _merge(
-                tensor.rule, list(says / says.sum()), clipped, ledger.rules, bool(event.cycle_steps)
+            # A delta that is clipped to below a quarter also loses weight, down to `fade_min`.
+            fade_min = 1.0 if tensor.rule in ROBUST_RULES else fades
+            faded = np.clip(np.multiply(4, clips[name]), fade_min, 1.0) * shares
+            weights = list(faded / faded.sum())
+            merged, mean = _merge(
+                tensor.rule, weights, clipped, ledger.rules, bool(event.cycle_steps)
             )
-            velocity = before.momentum[name].astype(np.float64)
-            weights = before.parameters[name].astype(np.float64)
-            relative = relative_step(mean, weights, mean_steps)
+            momentum = before.momentum[name].astype(np.float64)
+            parameters = before.parameters[name].astype(np.float64)
+            relative = relative_step(merged, parameters, mean_steps)
             outer = after_warmup(config.outer, ledger.inner_steps_merged[event.fragment], relative)
-            lr, mu = cooled_rates(outer, shares, [offer.cooldown for offer in offers])
+            lr, mu = cooled_rates(outer, shares, cooldowns)
             if outer.method not in ("nesterov", "isotropic"):
                 self.unchecked = f"the outer step {config.outer.method} is not built in"
                 continue
             gradient, rounding = stepped_gradient(
-                outer, tensor, event.version, mean, velocity, reported.factor or 1.0
+                outer, tensor, event.version, merged, momentum, reported.factor or 1.0
             )
-            step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
-            expected = [weights - lr * step, velocity]
+            step, momentum = by_work(gradient, mean, momentum, mu, event.attendance, work)
             # A residual is rounded to bf16.
-            slack = 2.0**-8 * float(np.abs(after.residual[name]).max()) if event.patch else 0.0
-            slacks = {"values": slack + lr * (1 + mu) * rounding, "momentum": rounding}
-            for array, other, what in zip(merged, expected, slacks, strict=True):
+            bf16_error = 2.0**-8 * float(np.abs(after.residual[name]).max()) if event.patch else 0.0
+            values_error = bf16_error + lr * (1 + mu) * rounding
+            for what, found, expected, error_max in (
+                ("values", stepped[name], parameters - lr * step, values_error),
+                ("momentum", after.momentum[name], momentum, rounding),
+            ):
                 fault = f"{name}: {what} differ from the recomputed merge"
-                self.require(_is_close(array, other, slacks[what]), fault, position)
+                self.require(_is_close(found, expected, error_max), fault, position)
 
     def _undo_patch(
         self,
@@ -189,7 +233,8 @@ class MergeMatchesDeltas(Invariant):
 
         Requires that the version is the last one plus the patch, to the bit.
         """
-        run, codec = ledger.opening.run.name, ledger.rounds[event.round].patch_codec
+        run = ledger.opening.run.name
+        codec = ledger.rounds[event.round].patch_codec
         fault = f"a run with fragments in {codec} has the patch {event.patch}"
         self.require((event.patch.codec if event.patch else "fp32") == codec, fault, position)
         if event.patch is None:
@@ -206,42 +251,46 @@ class MergeMatchesDeltas(Invariant):
     def _check_weights(
         self, ledger: Ledger, event: FragmentMerged, report: Report, position: int
     ) -> list[float]:
-        """Returns each contribution's share of them."""
-        round_, weights = ledger.rounds[event.round], []
+        """Checks a merge's weights against its deltas, and returns them normalized."""
+        round_ = ledger.rounds[event.round]
+        weights = []
         is_nesterov = round_.config.outer.method == "nesterov"
         cycle = 0 if is_nesterov and not round_.config.divides_batch else round_.inner_steps
         self.require(event.cycle_steps == cycle, f"not weighted by {cycle} steps", position)
-        for at in event.contributions:
-            tokens, steps = ledger.offers[at].tokens, ledger.offers[at].inner_steps
+        for delta in event.contributions:
+            tokens = ledger.offers[delta].tokens
+            steps = ledger.offers[delta].inner_steps
+            # The tokens of at most one cycle, or without one the paper's tokens² / steps.
             weight = Fraction(tokens, steps) * (min(cycle, steps) if cycle else tokens)
-            weights.append(weight / (1 + ledger.versions_behind(at)) ** 2)
-        weighting = (
-            "staleness" if any(map(ledger.versions_behind, event.contributions)) else "tokens"
-        )
+            weights.append(weight / (1 + ledger.versions_behind(delta)) ** 2)
+        has_stale_delta = any(map(ledger.versions_behind, event.contributions))
+        weighting = "staleness" if has_stale_delta else "tokens"
         self.require(event.weighting == weighting, f"not weighted by {weighting}", position)
         shares = [float(weight / sum(weights)) for weight in weights]
-        found = [each.weight for each in report.contributors]
+        found = [contributor.weight for contributor in report.contributors]
         exact = [float(np.float32(share)) for share in shares]
         fault = f"the report has the weights {found}; the token counts give {exact}"
         self.require(found == exact, fault, position)
         return shares
 
     def _read_activities(self, run: str, offers: list[DeltaOffered]) -> dict[str, list[float]]:
-        found: dict[str, list[float]] = {}
-        before = _moved_per_step(self._reports.get(offers[0].fragment))
+        """How much of each delta was trained, from 0 to 1: by tensor name, and for the WHOLE."""
+        activities: dict[str, list[float]] = {}
+        previous_moves = _moved_per_step(self._reports.get(offers[0].fragment))
         for offer in offers:
             blob = open_tensors(self._store, key_of_offer(run, offer), offer.manifest)
-            counts = {
-                name: blob.active_elements(name)
-                for name in blob.names
-                if offer.inner_steps < 8
-                or math.sqrt(blob.squares(name) or 0) >= 4.1 * before.get((offer.learner, name), 0)
-            }
-            for key, names in ((WHOLE, blob.names), *((name, (name,)) for name in blob.names)):
+            active = {}
+            for name in blob.names:
+                coasting_norm = COASTING_STEPS * previous_moves.get((offer.learner, name), 0)
+                is_short = offer.inner_steps < COASTING_INNER_STEPS_MIN
+                if is_short or math.sqrt(blob.squares(name) or 0) >= coasting_norm:
+                    active[name] = blob.active_elements(name)
+            groups = [(WHOLE, blob.names), *((name, (name,)) for name in blob.names)]
+            for group, names in groups:
                 elements = sum(math.prod(blob.shape(name)) for name in names)
-                share = sum(counts.get(name, 0) for name in names) / max(1, elements)
-                found.setdefault(key, []).append(offer.low_rate * math.sqrt(share))
-        return found
+                fraction = sum(active.get(name, 0) for name in names) / max(1, elements)
+                activities.setdefault(group, []).append(offer.low_rate * math.sqrt(fraction))
+        return activities
 
     def _read_report(self, run: str, event: FragmentMerged) -> Report:
         key = report_key(run, event.round, event.report)
@@ -270,38 +319,46 @@ class MergeMatchesDeltas(Invariant):
 
         parameters = read(global_key, merge.parameters if merge else opening.fragments[fragment])
         momentum = read(outer_key, named.momentum)
-        momentum = momentum or {name: np.zeros_like(each) for name, each in parameters.items()}
+        momentum = momentum or {name: np.zeros_like(array) for name, array in parameters.items()}
         return _FragmentState(parameters, momentum, read(residual_key, named.residual))
 
 
 def _moved_per_step(report: Report | None) -> dict[tuple[str, str], float]:
-    """Clipped norms by learner and tensor."""
+    """The clipped norm per inner step of a merge's deltas, by learner and tensor."""
     moved: dict[tuple[str, str], float] = {}
-    if report is not None:
-        for at, each in enumerate(report.contributors):
-            share = each.step_norm / (math.hypot(*(t.norms[at] for t in report.tensors)) or 1)
-            moved |= {
-                (each.learner, t.name): share * t.norms[at] * t.clips[at] for t in report.tensors
-            }
+    if report is None:
+        return moved
+    for index, contributor in enumerate(report.contributors):
+        whole_norm = math.hypot(*(tensor.norms[index] for tensor in report.tensors))
+        per_step = contributor.step_norm / (whole_norm or 1)
+        for tensor in report.tensors:
+            clipped_norm = per_step * tensor.norms[index] * tensor.clips[index]
+            moved[contributor.learner, tensor.name] = clipped_norm
     return moved
 
 
 def _merge(
     rule: str, shares: list[float], deltas: list[Float64s], rules: int, is_by_length: bool
 ) -> tuple[Float64s, Float64s]:
-    """The outer gradient of clipped deltas (paper D.2), and their mean without a radial length."""
+    """The outer gradient of clipped deltas (paper D.2), and their mean without a radial length.
+
+    With `is_by_length` the direction is that of the mean, so that a longer delta counts for more.
+    """
     if rule in ROBUST_RULES and len(deltas) > 1:
-        return (ROBUST_RULES[rule](deltas, shares),) * 2
+        robust = ROBUST_RULES[rule](deltas, shares)
+        return robust, robust
     mean = np.tensordot(shares, deltas, 1)
     if rule == "mean" or len(deltas) == 1:
         return mean, mean
     norms = np.array([np.linalg.norm(delta) for delta in deltas])
-    if not (is_directed := norms >= NORM_MIN).any():
+    is_directed = norms >= NORM_MIN
+    if not is_directed.any():
         return 0.0 * mean, mean
-    radial, least = float(norms @ shares), norms.max() / 8 if rules >= 4 else NORM_MIN
+    radial = float(norms @ shares)
+    least = norms.max() / 8 if rules >= 4 else NORM_MIN  # a shorter delta counts that much less
     if rules >= 4:
         radial /= math.sqrt(np.minimum(1, norms / least) @ shares)
-    if is_by_length:
+    if is_by_length:  # a straggler, whose weight is small, must not shorten the step
         heavy = np.minimum(1, np.divide(shares, max(shares) / 3)) ** 2 * shares
         radial = max(radial, float(norms @ heavy / heavy.sum()))
     votes = is_directed / np.maximum(norms, least)
@@ -312,6 +369,6 @@ def _merge(
     return direction * (radial / length), mean
 
 
-def _is_close(found: npt.NDArray[np.float32], expected: Float64s, slack: Float64s) -> bool:
+def _is_close(found: npt.NDArray[np.float32], expected: Float64s, error_max: Float64s) -> bool:
     scale = max(float(np.abs(expected).max()), 1e-6)
-    return bool((np.abs(found - expected) <= TOLERANCE * scale + slack).all())
+    return bool((np.abs(found - expected) <= TOLERANCE * scale + error_max).all())

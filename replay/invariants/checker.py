@@ -20,7 +20,7 @@ from streams.envelope import Envelope
 from streams.errors import ChainBroken
 from streams.events import FragmentMerged, RunClosed, SnapshotStored
 
-CLOCK_CHECK_EVENTS = 16  # events between two checks, each of which folds an event again
+TIME_CHECK_EVENTS = 16  # events between two checks, each of which folds an event again
 SNAPSHOT_CHECK_INTERVAL = 4  # a check costs as much as fifty events
 
 
@@ -150,7 +150,8 @@ class InvariantChecker:
         """Checks one record. Raises InvariantBroken for the first invariant that does not hold."""
         for invariant in self._event_invariants:
             invariant.check(self.ledger, envelope)
-        before, event = self.state, envelope.event
+        before = self.state
+        event = envelope.event
         if isinstance(event, FragmentMerged):
             self.state_digest.check_merge(before, self._reference_fold, event, envelope.position)
         self.state = self._fold(before, envelope)
@@ -165,7 +166,7 @@ class InvariantChecker:
             self._bounded_state.check_state(self.state)
         if isinstance(event, SnapshotStored) and event.position % SNAPSHOT_CHECK_INTERVAL == 0:
             self._snapshot_round_trip.check_state(self.state.opening, self.state)
-        if envelope.position % CLOCK_CHECK_EVENTS == 0:
+        if envelope.position % TIME_CHECK_EVENTS == 0:
             self._fold_ignores_time.check_fold(before, envelope, self.state)
 
     def finish(
@@ -182,6 +183,7 @@ class InvariantChecker:
             self._acknowledged_is_recorded.check_records(self._digests, attempted, acknowledged)
 
     def _fold(self, before: RunState, envelope: Envelope) -> RunState:
+        """Folds one event. Raises InvariantBroken if the syncer's state machine rejects it."""
         try:
             after = fold(before, envelope)
         except (ChainBroken, AssertionError, LookupError, ValueError) as error:

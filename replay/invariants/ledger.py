@@ -1,24 +1,25 @@
 """The learners, waiting offers and rounds that follow from a tape's events.
 
 Written independently of the syncer's fold, so that a bug there cannot hide itself here.
-
-`Durations` says what learners' reported durations excuse under rules 3: an old base, and not being
-awaited. It is as independent of `decodiloco.protocol`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_texts
-from decodiloco.fragments.layout import Layout
-from decodiloco.store.formats.codecs import tensor_bytes
 from decodiloco.store.run.opening import Opening
+from replay.invariants.durations import (
+    Durations,
+    explained_versions,
+    paced_step_seconds,
+    too_slow_to_await,
+)
 from streams.envelope import Envelope
-from streams.event_parts import PARTICIPATION_MIN, Adoption, LeftOut, LineRates
+from streams.event_parts import PARTICIPATION_MIN, Adoption, LeftOut
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -43,10 +44,7 @@ from streams.manifest import Manifest
 STORE_REASONS = ("missing", "unreachable", "corrupt")
 STRIKE_POINTS = 4  # penalty points for an unusable delta; a suspect one adds 1, a good one -1
 
-SLOWER_UPLOAD_FACTOR = 1.5  # of the fastest upload
 SLOWER_STEP_FACTOR = 4.0  # of the paced step
-AWAITED_CYCLE_SHARE_MAX = 0.5  # of H steps
-UPLOADS, DOWNLOADS = 2, 4  # at once
 
 
 @dataclass(slots=True)
@@ -87,7 +85,7 @@ class LearnerRecord:
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
         """Records adopted versions."""
-        for adoption in sorted(adoptions, key=lambda each: each.learner_step):
+        for adoption in sorted(adoptions, key=lambda adoption: adoption.learner_step):
             self.adopted[adoption.fragment] = adoption.version
             self.anchors[adoption.fragment] = adoption.learner_step
             self.advance(adoption.learner_step, adoption.tokens_trained)
@@ -95,11 +93,13 @@ class LearnerRecord:
     def update_cursor(self, cursor: bytes, step: int) -> None:
         """Records the data cursor after `step`, unless a newer one is known."""
         if step >= self.cursor_step:
-            self.cursor, self.cursor_step = cursor, step
+            self.cursor = cursor
+            self.cursor_step = step
 
     def advance(self, step: int, tokens: int) -> None:
         """Raises the learner's counters to these values."""
-        self.step, self.tokens = max(self.step, step), max(self.tokens, tokens)
+        self.step = max(self.step, step)
+        self.tokens = max(self.tokens, tokens)
 
 
 @dataclass(slots=True)
@@ -115,7 +115,7 @@ class UnmergedRound:
     patch_codec: str = ""
     inner_steps: int = 0
     attendance: float = 1.0  # of its window, before rounding
-    unlike: tuple[int, ...] = ()  # offers of its window whose direction must not count
+    too_old: tuple[int, ...] = ()  # offers of its window whose direction must not count
 
 
 @dataclass(slots=True)
@@ -151,13 +151,15 @@ class Ledger:
 
     def __post_init__(self) -> None:
         opening = self.opening
-        self.config, self.quorum, self.step = opening.run, opening.run.quorum, opening.step
+        self.config = opening.run
+        self.quorum = opening.run.quorum
+        self.step = opening.step
         self.settings = opening.run
         self.versions = list(opening.versions)
         self.parameters = list(opening.fragments)
-        self.momentum = [each.momentum for each in opening.outer_states]
-        self.inner_steps_merged = [each.steps for each in opening.outer_states]
-        self.residuals = {index: each.residual for index, each in enumerate(opening.outer_states)}
+        self.momentum = [outer.momentum for outer in opening.outer_states]
+        self.inner_steps_merged = [outer.steps for outer in opening.outer_states]
+        self.residuals = {index: outer.residual for index, outer in enumerate(opening.outer_states)}
 
     @property
     def tokens(self) -> int:
@@ -183,7 +185,10 @@ class Ledger:
     def waiting_offers(self, fragment: int) -> list[int]:
         """Positions of a fragment's offers outside closed windows, by learner id."""
         found = self.unmerged_round(fragment)
-        inside = found[1].window or () if found else ()
+        inside: tuple[int, ...] = ()
+        if found:
+            _, round_ = found
+            inside = round_.window or ()
         positions = [
             position
             for position, offer in self.offers.items()
@@ -192,86 +197,119 @@ class Ledger:
         return sorted(positions, key=lambda position: self.offers[position].learner)
 
     def versions_behind(self, position: int) -> int:
-        """Of a pending offer's base, as far as the rules take that into account."""
+        """How many versions a pending offer's base is behind; 0 under rules that ignore this."""
         offer = self.offers[position]
         return self.versions[offer.fragment] - offer.base_version if self.rules >= 3 else 0
 
     def without_answer(self, event: WindowClosed) -> list[str]:
         """The live learners without an offer for this window's round, sorted."""
-        offers = [self.offers[each] for each in event.offers]
+        offers = [self.offers[position] for position in event.offers]
         answered = {offer.learner for offer in offers if offer.round == event.round}
         return [name for name in self.live_learners() if name not in answered]
 
     def timed_out(self, event: WindowClosed) -> list[str]:
-        """Those without an answer that are neither too slow nor silent since a missed window."""
+        """The learners that a window should have waited for, and that did not answer.
+
+        From rules 3 on, those that are too slow, or silent since a missed window, are not awaited.
+        """
         missing = self.without_answer(event)
-        if not missing or self.rules < 3 or self.closing_at:
+        awaits_everyone = self.rules < 3 or self.closing_at
+        if not missing or awaits_everyone:
             return missing
         present = {
-            name: each.durations
-            for name, each in self.learners.items()
-            if each.is_live and not each.has_missed_window
+            name: learner.durations
+            for name, learner in self.learners.items()
+            if learner.is_live and not learner.has_missed_window
         }
-        layout, step_seconds = self.opening.layout, self._step_seconds()
+        layout = self.opening.layout
+        step_seconds = self._step_seconds()
         run = self.settings
         slow = too_slow_to_await(run, layout, present, step_seconds)
-        if run.adoption.carry and run.outer.method != "nesterov" and self.step >= run.fragments:
+        has_merged_all_fragments = self.step >= run.fragments
+        if run.adoption.carry and run.outer.method != "nesterov" and has_merged_all_fragments:
             longest = SLOWER_STEP_FACTOR * step_seconds
             present = {
-                n: each for n, each in present.items() if (each.step_seconds or 0) <= longest
+                name: durations
+                for name, durations in present.items()
+                if (durations.step_seconds or 0) <= longest
             }
         return [name for name in missing if name in present and name not in slow]
 
     def versions_allowed(self, offer: DeltaOffered) -> int:
         """How far behind the base of an offer may be that is admitted as the next event."""
-        run, before = self.config, self.learners[offer.learner].durations
+        run = self.config
+        before = self.learners[offer.learner].durations
         usual = run.merge.staleness_versions_max
         if self.rules < 3:
             return usual
         return usual + explained_versions(run, offer, before, self._step_seconds())
 
     def shares(self, fragment: int) -> dict[int, float]:
-        """By slot, the speed of each expected learner over that of the fastest; only of scripts."""
-        has_work = any(each.durations.speed is not None for each in self.learners.values())
-        if self.rules < 5 or not (has_work or self.config.is_scripted):
+        """By slot, each expected learner's speed over the fastest one's; only in a script's run."""
+        has_speeds = any(learner.durations.speed is not None for learner in self.learners.values())
+        if self.rules < 5 or not (has_speeds or self.config.is_scripted):
             return {}
-        speeds = {each.slot: each.durations.speed for each in self._expected(fragment).values()}
-        known = [each for each in speeds.values() if each] or [1.0]
-        usual, fastest = sum(known) / len(known), max(known)
+        expected = self._expected(fragment).values()
+        speeds = {learner.slot: learner.durations.speed for learner in expected}
+        known = [speed for speed in speeds.values() if speed] or [1.0]
+        usual = sum(known) / len(known)
+        fastest = max(known)
         return {slot: (speed or usual) / fastest for slot, speed in speeds.items()}
 
     def _expected(self, fragment: int) -> dict[str, LearnerRecord]:
         """The live learners that hold one of the fragment's last eight versions."""
-        newest, learners = self.versions[fragment], self.learners.items()
-        return {id_: x for id_, x in learners if x.is_live and newest - x.adopted[fragment] < 8}
+        newest = self.versions[fragment]
+        return {
+            name: learner
+            for name, learner in self.learners.items()
+            if learner.is_live and newest - learner.adopted[fragment] < 8
+        }
 
-    def _attendance(self, event: WindowClosed) -> float:
-        """An absent learner counts as at most 16 of those present."""
-        present = dict.fromkeys(self.offers[each].learner for each in event.offers)
-        held = math.fsum(self.learners[name].tokens_per_second for name in present)
-        if not held or self.config.outer.method == "nesterov":
+    def _participation(self, event: WindowClosed) -> float:
+        """The window's fraction of the expected learners' throughput.
+
+        An absent learner counts as at most 16 of those present.
+        """
+        present = dict.fromkeys(self.offers[position].learner for position in event.offers)
+        throughput = math.fsum(self.learners[name].tokens_per_second for name in present)
+        if not throughput or self.config.outer.method == "nesterov":
             return 1.0
-        absent = (x for name, x in self._expected(event.fragment).items() if name not in present)
-        missing = sum(min(each.tokens_per_second, 16 * held / len(present)) for each in absent)
-        return max(PARTICIPATION_MIN, held / (held + missing))
+        missing = sum(
+            min(learner.tokens_per_second, 16 * throughput / len(present))
+            for name, learner in self._expected(event.fragment).items()
+            if name not in present
+        )
+        return max(PARTICIPATION_MIN, throughput / (throughput + missing))
 
-    def _unlike(self, event: WindowClosed) -> tuple[int, ...]:
-        ages, spans = {}, []
-        for at in event.offers if self.rules >= 5 else ():
-            offer, learner = self.offers[at], self.learners[self.offers[at].learner]
+    def _too_old_to_compare(self, event: WindowClosed) -> tuple[int, ...]:
+        """The window's offers whose direction is not judged, since they are stale or carried over.
+
+        They are judged all the same if all are old in the same way and took about as long, and so
+        is that of a learner with a strike.
+        """
+        if self.rules < 5:
+            return ()
+        ages = {}  # by position: versions behind, and whether most steps were carried over
+        seconds = []
+        for position in event.offers:
+            offer = self.offers[position]
+            learner = self.learners[offer.learner]
             if learner.incarnation != offer.incarnation or learner.penalty_points < STRIKE_POINTS:
-                ages[at] = self.versions_behind(at), at in self.carried
-                spans.append(offer.inner_steps * (learner.durations.step_seconds or 0))
-        is_even = len(set(ages.values())) == 1 and max(spans) <= 1.5 * min(spans)
-        return tuple(at for at, age in ages.items() if any(age) and not is_even)
+                ages[position] = self.versions_behind(position), position in self.carried
+                seconds.append(offer.inner_steps * (learner.durations.step_seconds or 0))
+        are_alike = len(set(ages.values())) == 1 and max(seconds) <= 1.5 * min(seconds)
+        if are_alike:
+            return ()
+        return tuple(position for position, age in ages.items() if any(age))
 
     def _step_seconds(self) -> float:
-        live = (each.durations for each in self.learners.values() if each.is_live)
+        live = (learner.durations for learner in self.learners.values() if learner.is_live)
         return paced_step_seconds(self.config, live)
 
     def apply(self, envelope: Envelope) -> None:
         """Records one event."""
-        self.position, self.digest = envelope.position, envelope.digest
+        self.position = envelope.position
+        self.digest = envelope.digest
         event = envelope.event
         match event:
             case RunOpened():
@@ -279,14 +317,16 @@ class Ledger:
             case QuorumChanged():
                 self.quorum = event.quorum
             case SettingsChanged():
-                values = {each.key: each.value for each in event.values}
+                values = {change.key: change.value for change in event.values}
                 self.changed |= values
                 self.settings = with_texts(self.opening.run, self.changed)
-                if event.said:
+                if event.said:  # an operator's change, not the syncer's
                     self.config = with_texts(self.config, values)
-                    self.quorum = self.config.quorum if "quorum" in values else self.quorum
+                    if "quorum" in values:
+                        self.quorum = self.config.quorum
             case SyncerTookOver():
-                self.fence, self.writer = event.fence, envelope.writer
+                self.fence = event.fence
+                self.writer = envelope.writer
             case LearnerJoined():
                 self._join(event)
             case LearnerLeft():
@@ -294,14 +334,17 @@ class Ledger:
                 learner.adopt(event.adopted)
                 learner.advance(event.learner_step, event.tokens_trained)
                 learner.update_cursor(event.cursor, event.learner_step)
-                learner.message_number, learner.is_live, learner.has_left = event.said, False, True
+                learner.message_number = event.said
+                learner.is_live = False
+                learner.has_left = True
             case LearnerLost():
                 self.learners[event.learner].is_live = False
                 if event.reason == "quarantined":
                     self._quarantine(event.learner)
             case CheckpointStored() | CheckpointWritten():
                 learner = self.learners[event.learner]
-                learner.message_number, learner.is_live = event.said, True
+                learner.message_number = event.said
+                learner.is_live = True
             case DeltaOffered():
                 self._offer(event)
             case DeltaRefused():
@@ -313,7 +356,8 @@ class Ledger:
                 self.closing_at = self.closing_at or self.position
             case RunClosed():
                 self.closed = event
-                self.rounds, self.offers = {}, {}
+                self.rounds = {}
+                self.offers = {}
             case RoundOpened() | WindowClosed() | FragmentMerged() | MergeAbandoned():
                 self._apply_to_round(event)
             case _:
@@ -322,7 +366,8 @@ class Ledger:
     def _quarantine(self, name: str) -> None:
         """Ends an incarnation and drops its waiting offers."""
         learner = self.learners[name]
-        learner.has_left = learner.is_quarantined = True
+        learner.has_left = True
+        learner.is_quarantined = True
         for fragment in range(len(self.versions)):
             self._drop_quarantined_offers(fragment)
 
@@ -339,26 +384,31 @@ class Ledger:
             return
         total = max(0, learner.penalty_points + points)
         if self.rules >= 2 and points > 0:
-            last, end = learner.penalized_step, offer.learner_step
+            # One bad step ends up in every fragment, so a stretch of work costs at most a strike.
+            last = learner.penalized_step
+            end = offer.learner_step
             overlaps = last is not None and end - offer.inner_steps < last
-            if last is None or end >= last + (8 if overlaps else 1) * self.config.inner_steps:
-                learner.penalized_step, learner.points_before_stretch = end, learner.penalty_points
+            stretch_steps = (8 if overlaps else 1) * self.config.inner_steps
+            if last is None or end >= last + stretch_steps:
+                learner.penalized_step = end
+                learner.points_before_stretch = learner.penalty_points
             total = min(total, learner.points_before_stretch + STRIKE_POINTS)
         learner.penalty_points = total
 
     def _excused_offers(self, round_number: int) -> set[int]:
-        """Those whose direction earns no points: the stale ones, or all if most are stale."""
+        """The offers whose direction earns no points: the stale ones, or all if most are stale."""
         window = set(self.rounds[round_number].window or ())
         stale = set(filter(self.versions_behind, window))
         return window if len(stale) > len(window - stale) else stale
 
     def _add_strikes(self, left_out: Iterable[LeftOut], excused: set[int]) -> None:
-        for each in left_out:
-            is_excused = each.reason.startswith("direction") and each.position in excused
-            if not (each.reason.startswith(STORE_REASONS) or is_excused):
-                self._add_points(each.position, STRIKE_POINTS)
+        for offer in left_out:
+            is_excused = offer.reason.startswith("direction") and offer.position in excused
+            if not (offer.reason.startswith(STORE_REASONS) or is_excused):
+                self._add_points(offer.position, STRIKE_POINTS)
 
     def _join(self, event: LearnerJoined) -> None:
+        """Starts the record of a new incarnation, which keeps the learner's measured durations."""
         before = self.learners.get(event.learner)
         self.learners[event.learner] = LearnerRecord(
             incarnation=self.position,
@@ -376,14 +426,18 @@ class Ledger:
         )
 
     def _offer(self, event: DeltaOffered) -> None:
+        """Records an admitted offer, which replaces its learner's waiting one for that fragment."""
         learner = self.learners[event.learner]
-        learner.adopt(each for each in event.adopted if each.learner_step < event.learner_step)
+        learner.adopt(
+            adoption for adoption in event.adopted if adoption.learner_step < event.learner_step
+        )
         if learner.anchors[event.fragment] > event.learner_step - event.inner_steps / 2:
             self.carried.add(self.position)
         learner.adopt(event.adopted)
         learner.advance(event.learner_step, event.tokens_trained)
         learner.update_cursor(event.cursor, event.learner_step)
-        learner.message_number, learner.is_live = event.said, True
+        learner.message_number = event.said
+        learner.is_live = True
         learner.has_missed_window = False
         learner.durations.add(event)
         for position in self.waiting_offers(event.fragment):
@@ -395,6 +449,7 @@ class Ledger:
     def _apply_to_round(
         self, event: RoundOpened | WindowClosed | FragmentMerged | MergeAbandoned
     ) -> None:
+        """Records that a round opened, closed its window, or ended its merge."""
         match event:
             case RoundOpened():
                 self.rounds_opened = event.round
@@ -412,16 +467,18 @@ class Ledger:
                 for name in self.timed_out(event):
                     self.learners[name].has_missed_window = True
                 round_ = self.rounds[event.round]
-                round_.window, round_.quorum = event.offers, self.quorum
-                round_.attendance, round_.unlike = self._attendance(event), self._unlike(event)
+                round_.window = event.offers
+                round_.quorum = self.quorum
+                round_.attendance = self._participation(event)
+                round_.too_old = self._too_old_to_compare(event)
                 for position in event.superseded:
                     self.unreported_superseded.pop(position, None)
             case MergeAbandoned():
                 round_ = self.rounds[event.round]
                 self._add_strikes(event.left_out, self._excused_offers(event.round))
                 round_.window = None
-                for each in event.left_out:
-                    del self.offers[each.position]
+                for excluded in event.left_out:
+                    del self.offers[excluded.position]
                 self._keep_newest_offers(round_.fragment)
                 self._drop_quarantined_offers(round_.fragment)
             case FragmentMerged():
@@ -438,6 +495,7 @@ class Ledger:
             newest[learner] = position
 
     def _merge(self, event: FragmentMerged) -> None:
+        """Records a merge: penalty points, merged steps and tokens, and the new version."""
         excused = self._excused_offers(event.round)
         self._add_strikes(event.left_out, excused)
         if self.rules >= 7:
@@ -450,12 +508,13 @@ class Ledger:
                 self._add_points(position, 1 if position in event.doubted else -1)
             offer = self.offers.pop(position)
             learner = self.learners[offer.learner]
-            learner.has_contributed |= learner.incarnation == offer.incarnation
+            if learner.incarnation == offer.incarnation:
+                learner.has_contributed = True
             account = offer.learner, offer.fragment
             self.merged_steps[account] = offer.learner_step
             self.merged_tokens[account] = self.merged_tokens.get(account, 0) + offer.tokens
-        for each in event.left_out:
-            del self.offers[each.position]
+        for excluded in event.left_out:
+            del self.offers[excluded.position]
         self.versions[event.fragment] = event.version
         self.parameters[event.fragment] = event.parameters
         self.momentum[event.fragment] = event.momentum
@@ -463,86 +522,3 @@ class Ledger:
         self.step = event.step
         self.carried &= self.offers.keys()
         del self.rounds[event.round]
-
-
-@dataclass(slots=True)
-class Durations:
-    """Moving averages over the admitted offers of a learner id, and its newest bandwidths."""
-
-    step_seconds: float | None = None
-    upload_seconds: float | None = None
-    fetch_seconds: float | None = None
-    line: LineRates | None = None
-    speed: float | None = None  # tokens per second, if it runs a script
-
-    def add(self, offer: DeltaOffered) -> None:
-        """Records an admitted offer."""
-        self.step_seconds = _average(self.step_seconds, offer.step_seconds)
-        self.upload_seconds = _average(self.upload_seconds, offer.upload_seconds)
-        for adoption in offer.adopted:
-            self.fetch_seconds = _average(self.fetch_seconds, adoption.fetch_seconds)
-        self.line = offer.line or self.line
-        self.speed = offer.work.speed if offer.work else None
-
-
-def paced_step_seconds(run: RunConfig, live: Iterable[Durations]) -> float:
-    """The step time of the live learner at `pace_quantile`, rounded towards the faster one."""
-    known = sorted(each.step_seconds for each in live if each.step_seconds)
-    if not known:
-        return run.window.step_seconds
-    return known[int(run.window.pace_quantile * (len(known) - 1))]
-
-
-def explained_versions(
-    run: RunConfig, offer: DeltaOffered, before: Durations, step_seconds: float
-) -> int:
-    """Versions beyond the usual limit: those of twice a download, a step and an upload."""
-    extra_max = (run.adapt.staleness_versions_max or 0) - run.merge.staleness_versions_max
-    cycle_seconds = run.inner_steps * step_seconds
-    if extra_max <= 0 or cycle_seconds <= 0:
-        return 0
-    fetches = [each.fetch_seconds for each in (*offer.adopted, *offer.held)]
-    seconds = offer.step_seconds + offer.upload_seconds + max([before.fetch_seconds or 0, *fetches])
-    return round(min(extra_max, 2 * seconds / cycle_seconds))
-
-
-def too_slow_to_await(
-    run: RunConfig, layout: Layout, present: Mapping[str, Durations], step_seconds: float
-) -> list[str]:
-    """The learners that upload much slower than the fastest, and also too slowly for the pace."""
-    uploads = {name: each.upload_seconds for name, each in present.items() if each.upload_seconds}
-    usual_seconds_max = SLOWER_UPLOAD_FACTOR * min(uploads.values(), default=0.0)
-    share = AWAITED_CYCLE_SHARE_MAX
-    if run.window.overlap != "auto":
-        share = min(share, run.window.overlap / run.fragments)
-    return [
-        name
-        for name, seconds in uploads.items()
-        if seconds > usual_seconds_max
-        and (
-            seconds > share * run.inner_steps * step_seconds
-            or _is_overloaded(present[name].line, run, layout, run.inner_steps * step_seconds)
-        )
-    ]
-
-
-def _is_overloaded(
-    line: LineRates | None, run: RunConfig, layout: Layout, cycle_seconds: float
-) -> bool:
-    """Whether a measured direction cannot carry the whole model once in H steps."""
-    if line is None or not cycle_seconds:
-        return False
-    shapes = layout.shape_counts.items()
-    for rate, latency, codec, at_once in (
-        (line.up, line.up_latency_seconds, run.codecs.delta, UPLOADS),
-        (line.down, line.down_latency_seconds, run.codecs.fragment, DOWNLOADS),
-    ):
-        needed = sum(n * tensor_bytes(codec, shape) for shape, n in shapes) / cycle_seconds
-        waiting = layout.fragments * latency / cycle_seconds
-        if 0 < rate < needed or (rate and needed / rate + waiting > min(at_once, layout.fragments)):
-            return True
-    return False
-
-
-def _average(old: float | None, new: float) -> float:
-    return new if old is None else old / 2 + new / 2

@@ -40,9 +40,9 @@ VERSIONS_KEPT = 2  # the newest ones of each fragment
 def _retention_values(event: SettingsChanged) -> dict[str, Any]:
     """The new `keep_merges` and `pins`, where the event has them."""
     return {
-        each.key.removeprefix("retention."): json.loads(each.value)
-        for each in event.values
-        if each.key in ("retention.keep_merges", "retention.pins")
+        change.key.removeprefix("retention."): json.loads(change.value)
+        for change in event.values
+        if change.key in ("retention.keep_merges", "retention.pins")
     }
 
 
@@ -65,12 +65,14 @@ class HorizonKeepsNeededBlobs(Invariant):
         self._swept = 0
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Tracks what is in use, and checks each new horizon and each sweep against it."""
         if self._keep_merges is None:
             self._keep_merges = ledger.opening.run.retention.keep_merges or 0
             self._pins = ledger.opening.run.retention.pins
             self._states = KeptStates(ledger.opening.step)
         self._record_ended_offers(ledger)
-        position, event = envelope.position, envelope.event
+        position = envelope.position
+        event = envelope.event
         pinned = [pin for pin in self._pins if self._states.has(pin)]
         self._states.add(envelope)
         match event:
@@ -104,15 +106,16 @@ class HorizonKeepsNeededBlobs(Invariant):
     def _record_ended_offers(self, ledger: Ledger) -> None:
         """Notes the offers that the previous event settled."""
         waiting = self._waiting_offers
-        if len(ledger.offers) == len(waiting) and all(each in waiting for each in ledger.offers):
+        if len(ledger.offers) == len(waiting) and all(offer in waiting for offer in ledger.offers):
             return
         self._waiting_offers = frozenset(ledger.offers)
         ended = sorted(waiting - self._waiting_offers)
-        self._ended_offers.update((each, ledger.position) for each in ended)
+        self._ended_offers.update((offer, ledger.position) for offer in ended)
 
     def _check_raised(
         self, ledger: Ledger, event: HorizonRaised, position: int, writer: str
     ) -> None:
+        """Checks that a new horizon is a later snapshot, is old enough, and keeps what is in use."""
         manifest, step = self._snapshots.get(event.position, (None, 0))
         fault = f"the horizon {event.position} is not a stored snapshot"
         self.require(manifest == event.snapshot, fault, position)
@@ -120,39 +123,41 @@ class HorizonKeepsNeededBlobs(Invariant):
         fault = f"the horizon moves from {last} to {event.position}"
         self.require(last < event.position < position, fault, position)
         self.require(self._swept == last, f"the horizon {last} is not swept yet", position)
-        after = ledger.step - step
-        fault = f"{after} merges follow the horizon; {self._keep_merges} must be kept"
+        merges_after = ledger.step - step
+        fault = f"{merges_after} merges follow the horizon; {self._keep_merges} must be kept"
         # An operator may shrink a closed run to its last state. No syncer does that by itself.
         is_shrunk = ledger.closed is not None and writer == "shrink"
         self.require(bool(self._keep_merges), fault, position)
-        self.require(is_shrunk or (self._keep_merges or 0) <= after, fault, position)
+        self.require(is_shrunk or (self._keep_merges or 0) <= merges_after, fault, position)
         kept = frozenset(event.kept)
         for what, needed in self._needed(event.position):
             fault = f"the horizon {event.position} does not keep {needed}: {what}"
             self.require(needed in kept, fault, position)
 
     def _needed(self, horizon: int) -> Iterator[tuple[str, int]]:
-        """What is needed up to a horizon: the reason and the position."""
+        """Yields the positions up to a horizon whose blobs must be kept, each after its reason."""
         for fragment in sorted(self._merges):
             merges = self._merges[fragment]
-            below = [each for each in merges if each <= horizon]
-            newest = [each for each in merges[-VERSIONS_KEPT:] if each in below]
-            for each in (*below[-1:], *newest):
-                yield f"a version of fragment {fragment} in use", each
+            below = [merge for merge in merges if merge <= horizon]
+            newest = [merge for merge in merges[-VERSIONS_KEPT:] if merge in below]
+            for merge in (*below[-1:], *newest):
+                yield f"a version of fragment {fragment} in use", merge
         for learner in sorted(self._checkpoints):
-            below = [each for each in self._checkpoints[learner] if each <= horizon]
-            yield from ((f"the newest checkpoint of {learner}", each) for each in below[-1:])
-        for each in sorted(self._waiting_offers):
-            if each <= horizon:
-                yield "a waiting delta", each
-        for each in sorted(self._ended_offers):
-            if each <= horizon < self._ended_offers[each]:
-                yield "a delta that was waiting at the horizon", each
+            below = [stored for stored in self._checkpoints[learner] if stored <= horizon]
+            if below:
+                yield f"the newest checkpoint of {learner}", below[-1]
+        for offer in sorted(self._waiting_offers):
+            if offer <= horizon:
+                yield "a waiting delta", offer
+        for offer in sorted(self._ended_offers):
+            if offer <= horizon < self._ended_offers[offer]:
+                yield "a delta that was waiting at the horizon", offer
 
     def _prune(self, rules: int) -> None:
         """Forgets positions that no later horizon needs; without retention, all but the last."""
         # From rules 6 on, a horizon may be a snapshot from before retention was turned on.
-        is_on, horizon = bool(self._keep_merges) or rules >= 6, self._horizon.position
+        is_on = bool(self._keep_merges) or rules >= 6
+        horizon = self._horizon.position
         if not is_on:
             self._snapshots.clear()
             self._ended_offers.clear()
@@ -187,18 +192,7 @@ class DeletesOnlyBelowHorizon(Invariant):
     def check_delete(self, records: Sequence[Envelope], run: str, key: str) -> None:
         """Checks a blob about to be deleted against the records so far."""
         for envelope in records[self._read :]:
-            self._horizon = self._horizon.after(envelope)
-            if self._checkpoints_kept and isinstance(envelope.event, CheckpointStored):
-                newest = self._checkpoints.setdefault(envelope.event.learner, [])
-                newest.append(envelope.position)
-                if len(newest) > self._checkpoints_kept:
-                    self._superseded.add(newest.pop(0))
-            if isinstance(stored := envelope.event, VersionStored):
-                self._versions[stored.fragment, stored.version] = envelope.position
-                if stored.replaces:
-                    self._superseded.add(self._versions.pop((stored.fragment, stored.replaces)))
-            for name, _ in blobs_named_by(run, envelope.event):
-                self._named.setdefault(name, []).append(envelope.position)
+            self._observe(run, envelope)
         self._read = len(records)
         positions = self._named.get(key, [])
         fault = f"{key} is deleted, but no event names it, and one still may"
@@ -211,13 +205,31 @@ class DeletesOnlyBelowHorizon(Invariant):
         fault = f"{key} is deleted, but the events at {needing} need it"
         self.require(not needing, fault, len(records))
 
+    def _observe(self, run: str, envelope: Envelope) -> None:
+        """Notes the blobs that a record names, and the checkpoint or version that it supersedes."""
+        event = envelope.event
+        self._horizon = self._horizon.after(envelope)
+        if self._checkpoints_kept and isinstance(event, CheckpointStored):
+            newest = self._checkpoints.setdefault(event.learner, [])
+            newest.append(envelope.position)
+            if len(newest) > self._checkpoints_kept:
+                self._superseded.add(newest.pop(0))
+        if isinstance(event, VersionStored):
+            self._versions[event.fragment, event.version] = envelope.position
+            if event.replaces:
+                self._superseded.add(self._versions.pop((event.fragment, event.replaces)))
+        for key, _ in blobs_named_by(run, event):
+            self._named.setdefault(key, []).append(envelope.position)
+
     def _is_abandoned(self, records: Sequence[Envelope], run: str, key: str) -> bool:
         """Whether it is a delta whose incarnation has ended, or has gone on below the horizon."""
         delta = origin_of_delta(run, key)
         if delta is None or not self._horizon.position:
             return False
-        for envelope in records[delta.incarnation :]:
-            match event := envelope.event:
+        origin = (delta.learner, delta.incarnation, delta.fragment)
+        for envelope in records[delta.incarnation :]:  # an incarnation is its join's position
+            event = envelope.event
+            match event:
                 case (
                     LearnerJoined(learner=delta.learner)
                     | LearnerLeft(incarnation=delta.incarnation)
@@ -225,7 +237,7 @@ class DeletesOnlyBelowHorizon(Invariant):
                 ):
                     return True
                 case DeltaOffered() | DeltaRefused() if event.learner_step > delta.learner_step:
-                    is_same = (event.learner, event.incarnation, event.fragment) == delta[:3]
+                    is_same = (event.learner, event.incarnation, event.fragment) == origin
                     if is_same and envelope.position <= self._horizon.position:
                         return True
         return False

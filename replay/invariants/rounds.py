@@ -5,6 +5,7 @@ They are checked on events alone.
 
 from __future__ import annotations
 
+from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol.state import RunState
 from replay.invariants.invariant import Invariant
@@ -41,10 +42,12 @@ class RoundsInOrder(Invariant):
     name = "rounds in order"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, RoundOpened):
             return
-        run, number = ledger.config, event.round
+        run = ledger.config
+        number = event.round
         expected = ledger.rounds_opened + 1
         self.require(number == expected, f"round {number} opens; expected {expected}", position)
         fragment = fragment_of_round(number, run.fragments)
@@ -52,8 +55,10 @@ class RoundsInOrder(Invariant):
         self.require(event.fragment == fragment, fault, position)
         is_free = ledger.unmerged_round(fragment) is None
         self.require(is_free, f"fragment {fragment} has an unmerged round already", position)
-        needed, joined = max(run.quorum, run.learners_min), len(ledger.learners)
-        needed = min(needed, joined) if ledger.closing_at and "quorum" in ledger.changed else needed
+        needed = max(run.quorum, run.learners_min)
+        joined = len(ledger.learners)
+        if ledger.closing_at and "quorum" in ledger.changed:  # no more learners are awaited
+            needed = min(needed, joined)
         self.require(joined >= needed, f"{joined} of {needed} learners have joined", position)
         self.require(ledger.closed is None, "a round opens in a closed run", position)
         fault = f"round {number} has {event.tokens} tokens; learners trained {ledger.tokens}"
@@ -66,12 +71,14 @@ class ParticipationAsReported(Invariant):
     name = "participation as reported"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        match event := envelope.event:
+        event = envelope.event
+        match event:
             case RoundOpened():
-                found = {slot: each for slot, each in enumerate(event.shares) if each}
-                due = {slot: SHARE_MAX * x for slot, x in ledger.shares(event.fragment).items()}
+                found = {slot: share for slot, share in enumerate(event.shares) if share}
+                speeds = ledger.shares(event.fragment)
+                due = {slot: SHARE_MAX * speed for slot, speed in speeds.items()}
                 is_right = found.keys() == due.keys() and all(
-                    abs(found[x] - due[x]) <= 1 for x in due
+                    abs(found[slot] - due[slot]) <= 1 for slot in due
                 )
                 self.require(is_right, f"the shares are {found}, not {due}", envelope.position)
             case FragmentMerged():
@@ -87,7 +94,8 @@ class VersionsIncreaseByOne(Invariant):
     name = "versions by one"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         match event:
             case RoundOpened() | WindowClosed():
                 version = ledger.versions[event.fragment] + 1
@@ -107,7 +115,8 @@ class WindowHoldsWaitingOffers(Invariant):
     name = "window by position"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, WindowClosed):
             return
         round_ = ledger.rounds.get(event.round)
@@ -116,11 +125,11 @@ class WindowHoldsWaitingOffers(Invariant):
         waiting = ledger.waiting_offers(event.fragment)
         fault = f"the window holds the deltas {list(event.offers)}; waiting are {waiting}"
         self.require(list(event.offers) == waiting, fault, position)
-        learners = [ledger.offers[each].learner for each in event.offers]
+        learners = [ledger.offers[delta].learner for delta in event.offers]
         fault = f"the window holds deltas of {learners}; expected each learner once, by id"
         self.require(learners == sorted(set(learners)), fault, position)
         unreported = ledger.unreported_superseded
-        is_known = all(unreported.get(each) == event.fragment for each in event.superseded)
+        is_known = all(unreported.get(delta) == event.fragment for delta in event.superseded)
         fault = f"not all of {event.superseded} are superseded deltas that were not yet reported"
         self.require(is_known, fault, position)
 
@@ -131,13 +140,15 @@ class QuorumReached(Invariant):
     name = "at least K"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, WindowClosed):
             return
         fault = window_fault(event, ledger.offers, ledger.quorum)
         self.require(not fault, fault, position)
         missing = ledger.without_answer(event)
-        if event.reason == "all awaited answered" and ledger.rules >= 3 and not ledger.closing_at:
+        may_close_early = ledger.rules >= 3 and not ledger.closing_at
+        if event.reason == "all awaited answered" and may_close_early:
             healthy = ledger.timed_out(event)
             self.require(not healthy, f"round {event.round} did not wait for {healthy}", position)
             return
@@ -159,26 +170,35 @@ class SettingsWithinLimits(Invariant):
     name = "settings within limits"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, SettingsChanged):
             return
-        run, expected = ledger.config, ledger.rounds_opened + 1
+        run = ledger.config
+        expected = ledger.rounds_opened + 1
         fault = f"settings change from round {event.round} on; expected {expected}"
         self.require(event.round == expected and ledger.rules >= 3, fault, position)
         # An operator may pin a state of a closed run before shrinking it.
-        keys = [each.key for each in event.values]
+        keys = [change.key for change in event.values]
         is_last_pin = keys == ["retention.pins"] and envelope.writer == "shrink"
         if is_last_pin and ledger.closed is not None:
             return
         self.require(not ledger.closing_at, "settings change in a closing run", position)
-        for each in () if event.said else event.values:
-            if each.key == "inner_steps" and each.value.isdecimal():
-                is_allowed = run.inner_steps <= int(each.value) <= (run.adapt.inner_steps_max or 0)
-            else:
-                first = {"codecs.delta": run.codecs.delta, "codecs.fragment": run.codecs.fragment}
-                is_free = bool(run.adapt.codecs) and first.get(each.key) == "q4"
-                is_allowed = each.value == first.get(each.key) or (is_free and each.value == "q2")
-            self.require(is_allowed, f"{each.key} may not become {each.value}", position)
+        if event.said:  # an operator's change, which `adapt` does not limit
+            return
+        for change in event.values:
+            is_allowed = _may_adapt(run, change.key, change.value)
+            self.require(is_allowed, f"{change.key} may not become {change.value}", position)
+
+
+def _may_adapt(run: RunConfig, key: str, value: str) -> bool:
+    """Whether the syncer may set this by itself: H up to its limit, or a codec of q4 to q2."""
+    if key == "inner_steps" and value.isdecimal():
+        return run.inner_steps <= int(value) <= (run.adapt.inner_steps_max or 0)
+    codecs = {"codecs.delta": run.codecs.delta, "codecs.fragment": run.codecs.fragment}
+    configured = codecs.get(key)
+    may_compress = bool(run.adapt.codecs) and configured == "q4"
+    return value == configured or (may_compress and value == "q2")
 
 
 class OffersJudgedOnce(Invariant):
@@ -187,7 +207,8 @@ class OffersJudgedOnce(Invariant):
     name = "judged once"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, FragmentMerged | MergeAbandoned):
             return
         round_ = ledger.rounds.get(event.round)
@@ -199,7 +220,7 @@ class OffersJudgedOnce(Invariant):
             return
         fault = merge_fault(event, window, quorum)
         self.require(not fault, fault, position)
-        learners = [ledger.offers[each].learner for each in event.contributions]
+        learners = [ledger.offers[delta].learner for delta in event.contributions]
         fault = f"merges deltas of {learners}; expected each learner once, by id"
         self.require(learners == sorted(set(learners)), fault, position)
 
@@ -210,12 +231,13 @@ class StepsMergedOnce(Invariant):
     name = "steps once"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if not isinstance(event, FragmentMerged):
             return
-        for each in event.contributions:
-            offer = ledger.offers.get(each)
-            self.require(offer is not None, f"merges {each}, which is no pending delta", position)
+        for delta in event.contributions:
+            offer = ledger.offers.get(delta)
+            self.require(offer is not None, f"merges {delta}, which is no pending delta", position)
             assert offer is not None
             first = offer.learner_step - offer.inner_steps
             merged = ledger.merged_steps.get((offer.learner, offer.fragment), 0)
@@ -233,30 +255,36 @@ class BaseVersionWasAdopted(Invariant):
         self._allowed: dict[int, int] = {}  # versions behind, by position of a pending delta
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if isinstance(event, DeltaOffered):
             self._check_offer(ledger, event, position)
             self._check_age(ledger, event, position)
         if not isinstance(event, FragmentMerged):
             return
-        self._allowed = {each: self._allowed[each] for each in ledger.offers}
-        for each in event.contributions:
-            stale, limit = event.version - 1 - ledger.offers[each].base_version, self._allowed[each]
-            fault = f"merges delta {each}, {stale} versions behind; the limit is {limit}"
+        self._allowed = {delta: self._allowed[delta] for delta in ledger.offers}
+        for delta in event.contributions:
+            stale = event.version - 1 - ledger.offers[delta].base_version
+            limit = self._allowed[delta]
+            fault = f"merges delta {delta}, {stale} versions behind; the limit is {limit}"
             self.require(0 <= stale <= limit, fault, position)
 
     def _check_age(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
-        limit = self._allowed[position] = ledger.versions_allowed(event)
+        limit = ledger.versions_allowed(event)
+        self._allowed[position] = limit
         stale = ledger.versions[event.fragment] - event.base_version
         fault = f"admits a delta of {event.learner}, {stale} versions behind; its limit is {limit}"
         self.require(stale <= limit, fault, position)
 
     def _check_offer(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
+        """Checks that a delta starts at the version and the step that its learner last applied."""
         learner = ledger.learners[event.learner]
-        version, anchor = learner.adopted[event.fragment], learner.anchors[event.fragment]
-        for adoption in sorted(event.adopted, key=lambda each: each.learner_step):
+        version = learner.adopted[event.fragment]
+        anchor = learner.anchors[event.fragment]
+        for adoption in sorted(event.adopted, key=lambda adoption: adoption.learner_step):
             if adoption.fragment == event.fragment and adoption.learner_step < event.learner_step:
-                version, anchor = adoption.version, adoption.learner_step
+                version = adoption.version
+                anchor = adoption.learner_step
         fault = f"{event.learner} submits on version {event.base_version}, but applied {version}"
         self.require(event.base_version == version, fault, position)
         first = event.learner_step - event.inner_steps
@@ -276,7 +304,8 @@ class VersionsNeverDecrease(Invariant):
             return
         adopted = list(ledger.learners[event.learner].adopted)
         for adoption in event.adopted:
-            newest, previous = ledger.versions[adoption.fragment], adopted[adoption.fragment]
+            newest = ledger.versions[adoption.fragment]
+            previous = adopted[adoption.fragment]
             fault = (
                 f"{event.learner} applies version {adoption.version} of fragment "
                 f"{adoption.fragment} after {previous}; the newest is {newest}"
@@ -291,10 +320,12 @@ class QuarantinedForStrikes(Invariant):
     name = "quarantined for strikes"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         match event:
             case LearnerLost(reason="quarantined"):
-                learner, strikes = ledger.learners[event.learner], ledger.config.gates.strikes
+                learner = ledger.learners[event.learner]
+                strikes = ledger.config.gates.strikes
                 points = learner.penalty_points
                 fault = f"{event.learner} is quarantined with {points} penalty points"
                 self.require(0 < strikes * STRIKE_POINTS <= points, fault, position)
@@ -311,7 +342,7 @@ class QuarantinedForStrikes(Invariant):
                 fault = f"the quorum changes from {ledger.quorum} to {event.quorum} without cause"
                 self.require(_may_change_quorum(ledger, event.quorum), fault, position)
             case WindowClosed():
-                names = [ledger.offers[each].learner for each in event.offers]
+                names = [ledger.offers[delta].learner for delta in event.offers]
                 inside = [name for name in names if ledger.learners[name].is_quarantined]
                 fault = f"the window has deltas of {inside}, which are quarantined"
                 self.require(not inside, fault, position)
@@ -320,12 +351,18 @@ class QuarantinedForStrikes(Invariant):
 
 
 def _may_change_quorum(ledger: Ledger, quorum: int) -> bool:
-    configured, learners = ledger.config.quorum, ledger.learners.values()
-    if ledger.rules == 1 or not 1 <= quorum <= configured or quorum == ledger.quorum:
+    """Whether the quorum may change to this value.
+
+    It rises with the live learners that have contributed, and falls only for quarantined ones.
+    """
+    configured = ledger.config.quorum
+    learners = ledger.learners.values()
+    is_valid_change = 1 <= quorum <= configured and quorum != ledger.quorum
+    if ledger.rules == 1 or not is_valid_change:
         return False
     if quorum > ledger.quorum:
-        return quorum <= sum(each.is_live and each.has_contributed for each in learners)
-    quarantined = sum(each.is_quarantined for each in learners)
+        return quorum <= sum(learner.is_live and learner.has_contributed for learner in learners)
+    quarantined = sum(learner.is_quarantined for learner in learners)
     return quorum >= max(len(ledger.live_learners()), configured - quarantined)
 
 
@@ -335,7 +372,8 @@ class CountersIncrease(Invariant):
     name = "counters grow"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if isinstance(event, LearnerLeft):
             learner = ledger.learners[event.learner]
             is_ahead = event.learner_step >= learner.step and event.tokens_trained >= learner.tokens

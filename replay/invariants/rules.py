@@ -36,15 +36,15 @@ def self_test_fault(event: SyncerTookOver, expected: bytes) -> str:
 
 def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
     """A window holds deltas for its fragment, one per learner; a quorum answered its round."""
-    known = [offers[each] for each in event.offers if each in offers]
-    if len(known) < len(event.offers) or any(each.fragment != event.fragment for each in known):
+    known = [offers[position] for position in event.offers if position in offers]
+    if len(known) < len(event.offers) or any(offer.fragment != event.fragment for offer in known):
         return (
             f"the window of round {event.round} names a position that is not a pending delta for "
             f"fragment {event.fragment}"
         )
-    if len({each.learner for each in known}) < len(known):
+    if len({offer.learner for offer in known}) < len(known):
         return f"the window of round {event.round} holds two deltas of one learner"
-    answered = sum(each.round == event.round for each in known)
+    answered = sum(offer.round == event.round for offer in known)
     if answered < quorum:
         return f"round {event.round} closed with {answered} answers; the quorum is {quorum}"
     return ""
@@ -52,7 +52,7 @@ def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
 
 def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> str:
     """A merge takes or leaves out each delta of its closed window once, and takes a quorum."""
-    judged = sorted((*event.contributions, *(each.position for each in event.left_out)))
+    judged = sorted((*event.contributions, *(offer.position for offer in event.left_out)))
     if not window:
         return f"round {event.round} has no closed window to merge"
     if judged != sorted(window):
@@ -67,8 +67,9 @@ def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> st
 
 def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> str:
     """A merge is abandoned only when fewer deltas of its window than the quorum are usable."""
-    left_out = {each.position for each in event.left_out}
-    if not window or not left_out <= set(window) or len(left_out) < len(event.left_out):
+    left_out = {offer.position for offer in event.left_out}
+    has_duplicates = len(left_out) < len(event.left_out)
+    if not window or not left_out <= set(window) or has_duplicates:
         return f"round {event.round} has no closed window with the deltas {sorted(left_out)}"
     usable = len(window) - len(left_out)
     if usable >= quorum and len(left_out) < LEFT_OUT_MAX:  # a full event does not list them all

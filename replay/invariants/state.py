@@ -71,7 +71,8 @@ class BoundedState(Invariant):
 
     def check_state(self, state: RunState) -> None:
         """Counts everything that could accumulate."""
-        learners, fragments = len(state.learners), len(state.fragments)
+        learners = len(state.learners)
+        fragments = len(state.fragments)
         for what, count, limit in (
             ("offers", len(state.offers), 2 * learners * fragments),
             ("rounds", len(state.rounds), fragments),
@@ -119,24 +120,22 @@ class StateMatchesLedger(Invariant):
 
     def check_state(self, ledger: Ledger, state: RunState) -> None:
         """Compares state and ledger after the same events."""
+        state_head = (state.position, state.digest, state.fence, state.step, state.versions)
+        versions = tuple(ledger.versions)
+        ledger_head = (ledger.position, ledger.digest, ledger.fence, ledger.step, versions)
+        state_learners = {
+            name: (learner.incarnation, learner.said, learner.marks)
+            for name, learner in state.learners.items()
+        }
+        ledger_learners = {
+            name: (learner.incarnation, learner.message_number, learner.penalty_points)
+            for name, learner in ledger.learners.items()
+        }
         for what, found, expected in (
-            (
-                "position, digest, fence, step and versions",
-                (state.position, state.digest, state.fence, state.step, state.versions),
-                (
-                    ledger.position, ledger.digest, ledger.fence, ledger.step,
-                    tuple(ledger.versions),
-                ),
-            ),
-            (
-                "incarnations, message numbers and penalty points",
-                {id_: (each.incarnation, each.said, each.marks)
-                 for id_, each in state.learners.items()},
-                {id_: (each.incarnation, each.message_number, each.penalty_points)
-                 for id_, each in ledger.learners.items()},
-            ),
+            ("position, digest, fence, step and versions", state_head, ledger_head),
+            ("incarnations, message numbers and penalty points", state_learners, ledger_learners),
             ("offers", state.offers.keys(), ledger.offers.keys()),
-        ):  # fmt: skip
+        ):
             is_same = found == expected
             fault = "" if is_same else f"{what} in the state: {found}; in the ledger: {expected}"
             self.require(is_same, fault, state.position)
@@ -148,7 +147,8 @@ class ClosedWithCurrentState(Invariant):
     name = "closed as it stood"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if isinstance(event, RunClosed):
             fault = close_fault(event, ledger.step, ledger.versions, ledger.tokens)
             self.require(not fault, fault, position)

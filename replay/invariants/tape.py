@@ -50,7 +50,8 @@ class FencesIncrease(Invariant):
     name = "fences grow"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        position, event = envelope.position, envelope.event
+        position = envelope.position
+        event = envelope.event
         if isinstance(event, SyncerTookOver):
             is_next = event.fence == envelope.fence == ledger.fence + 1
             self.require(is_next, f"fence {event.fence} after {ledger.fence}", position)
@@ -78,6 +79,7 @@ class InboxMessagesOnce(Invariant):
         source = envelope.source
         if source is None:
             return
+        # An inbox that is created again has a new id, `life`, and numbers its messages anew.
         inbox_id, sequence = self._cursors.get(source.inbox, ("", 0))
         last = sequence if inbox_id == source.life else 0
         if isinstance(envelope.event, MessageRefused):  # sums up refusals, after later messages
@@ -109,7 +111,8 @@ class LearnerMessagesOnce(Invariant):
                 | CheckpointStored()
                 | CheckpointWritten()
             ):
-                sender, number = (event.learner, event.incarnation), event.said
+                sender = (event.learner, event.incarnation)
+                number = event.said
             case (
                 EvaluationReported()
                 | MetricReported()
@@ -117,11 +120,13 @@ class LearnerMessagesOnce(Invariant):
                 | HardshipInjected()
                 | RunClosing()
             ) if event.said:
-                sender, number = (event.speaker, event.life), event.said
+                sender = (event.speaker, event.life)
+                number = event.said
             case _:
                 return
+        name, _ = sender
         last = self._last_numbers.get(sender, 0)
-        fault = f"message {number} of {sender[0]} after {last}"
+        fault = f"message {number} of {name} after {last}"
         self.require(number > last, fault, envelope.position)
         self._last_numbers[sender] = number
 
@@ -132,7 +137,9 @@ class MessagesFromOwnLearner(Invariant):
     name = "own words"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        position, event, source = envelope.position, envelope.event, envelope.source
+        position = envelope.position
+        event = envelope.event
+        source = envelope.source
         match event:
             case LearnerJoined():
                 is_own = source is not None and source.inbox == event.region
@@ -150,6 +157,7 @@ class MessagesFromOwnLearner(Invariant):
         event: LearnerLeft | DeltaOffered | CheckpointStored | CheckpointWritten,
         position: int,
     ) -> None:
+        """Checks that a message comes from the newest incarnation, which has not left."""
         learner = ledger.learners.get(event.learner)
         sender = f"incarnation {event.incarnation} of {event.learner}"
         is_newest = learner is not None and learner.incarnation == event.incarnation
@@ -170,17 +178,21 @@ class IncarnationsInOrder(Invariant):
         self._nonces: dict[str, list[bytes]] = {}
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        position, event = envelope.position, envelope.event
+        position = envelope.position
+        event = envelope.event
         if isinstance(event, LearnerLost):
             self._check_lost(ledger, event, position)
         if not isinstance(event, LearnerJoined):
             return
-        name, before = event.learner, ledger.learners.get(event.learner)
+        name = event.learner
+        before = ledger.learners.get(event.learner)
         expected = (before.step, before.tokens) if before else (0, 0)
         found = (event.learner_step, event.tokens_trained)
         fault = f"{name} joins at (step, tokens) {found}; expected {expected}"
         self.require(found == expected, fault, position)
-        self._slots = self._slots or {at.id: at.slot for at in ledger.opening.inherited.values()}
+        if not self._slots:  # a fork keeps the slots of its parent's learners
+            inherited = ledger.opening.inherited.values()
+            self._slots = {learner.id: learner.slot for learner in inherited}
         slot = self._slots.setdefault(name, len(self._slots))
         self.require(event.slot == slot, f"{name} gets slot {event.slot}, not {slot}", position)
         nonces = self._nonces.setdefault(name, [])
@@ -191,6 +203,7 @@ class IncarnationsInOrder(Invariant):
         self.require(exist, f"{name} joins with versions that do not exist", position)
 
     def _check_lost(self, ledger: Ledger, event: LearnerLost, position: int) -> None:
+        """Checks that a lost learner was there, and a silent one silent for long enough."""
         learner = ledger.learners.get(event.learner)
         is_silent = event.reason == "silent"
         is_newest = learner is not None and learner.incarnation == event.incarnation
@@ -212,27 +225,28 @@ class CheckpointIsOnTape(Invariant):
         self._checkpoints: dict[int, tuple[str, str]] = {}  # position: learner and place
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        position, event = envelope.position, envelope.event
+        position = envelope.position
+        event = envelope.event
         if isinstance(event, CheckpointStored | CheckpointWritten) and ledger.uses_disks:
-            place = "store" if isinstance(event, CheckpointStored) else "disk"
-            self._checkpoints[position] = event.learner, place
+            where = "store" if isinstance(event, CheckpointStored) else "disk"
+            self._checkpoints[position] = event.learner, where
         if isinstance(event, LearnerJoined):
             moments = event.moments
-            owner, found = self._checkpoints.get(moments.position, (None, None))
+            owner, place = self._checkpoints.get(moments.position, (None, None))
             if moments.position == 1 and ledger.opening.parent is not None:
-                owner, found = _inherited_from(ledger, event)
+                owner, place = _inherited_from(ledger, event)
             source = {None: "zero", event.learner: "own"}.get(owner, "borrowed")
-            is_named = moments.place == found and (
-                moments.source == source or not ledger.uses_disks
-            )
-            fault = f"{event.learner} begins from {moments!r}; there: {owner}, {found}"
-            self.require(is_named and (source, found) != ("borrowed", "disk"), fault, position)
+            is_source_right = moments.source == source or not ledger.uses_disks
+            is_from_other_disk = source == "borrowed" and place == "disk"
+            is_right = moments.place == place and is_source_right and not is_from_other_disk
+            fault = f"{event.learner} begins from {moments!r}; there: {owner}, {place}"
+            self.require(is_right, fault, position)
 
 
 def _inherited_from(ledger: Ledger, event: LearnerJoined) -> tuple[str | None, str | None]:
     """Owner and place of a checkpoint of the parent that fits what a join says."""
-    for name, each in ledger.opening.inherited.items():
-        is_there = each.on_disk if event.moments.place == "disk" else each.stored
+    for name, learner in ledger.opening.inherited.items():
+        is_there = learner.on_disk if event.moments.place == "disk" else learner.stored
         if is_there and (name == event.learner) == (event.moments.source == "own"):
             return name, event.moments.place
     return None, None
@@ -244,7 +258,8 @@ class OldRulesGetNothingNew(Invariant):
     name = "old rules stay"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        match event := envelope.event:
+        event = envelope.event
+        match event:
             case CheckpointWritten():
                 is_new = True
             case DeltaOffered() | LearnerLeft():
@@ -270,8 +285,12 @@ class DataCursorContinues(Invariant):
             return
         before = ledger.learners.get(event.learner)
         inherited = ledger.opening.inherited.get(event.learner)
-        first = inherited.cursor if inherited else b""
-        cursor, step = (before.cursor, before.cursor_step) if before else (first, 0)
+        if before:
+            cursor = before.cursor
+            step = before.cursor_step
+        else:
+            cursor = inherited.cursor if inherited else b""
+            step = 0
         fault = (
             f"{event.learner} continues its data at {event.cursor!r:.60}; expected {cursor!r:.60} "
             f"of its step {step}"

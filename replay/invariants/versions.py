@@ -43,6 +43,7 @@ class VersionsStoredInTurn(Invariant):
             self._check_stored(ledger, event, envelope.position)
 
     def _check_merged(self, ledger: Ledger, event: FragmentMerged, position: int) -> None:
+        """Checks how a merge is stored, and that the fragment's last stored version is recent."""
         expected = "patch" if ledger.rules >= 6 else "whole"
         fault = f"a merge of rules {ledger.rules} is stored as {event.stored}"
         self.require(event.stored == expected, fault, position)
@@ -56,6 +57,7 @@ class VersionsStoredInTurn(Invariant):
         self.require(is_near or bool(ledger.closing_at), fault, position)
 
     def _check_stored(self, ledger: Ledger, event: VersionStored, position: int) -> None:
+        """Checks that a stored version is as it was merged, and may replace the one it names."""
         what = f"version {event.version} of fragment {event.fragment}"
         named = event.parameters, event.momentum, event.residual
         is_as_merged = named == self._unstored.get((event.fragment, event.version))
@@ -94,7 +96,8 @@ class PromisedStatesCanBeRebuilt(Invariant):
     def add(self, envelope: Envelope) -> None:
         """Takes the next record."""
         self.position = envelope.position
-        match event := envelope.event:
+        event = envelope.event
+        match event:
             case DeltaOffered():
                 self._deltas[self.position] = key_of_offer(self._run, event), event.manifest
                 return
@@ -113,7 +116,11 @@ class PromisedStatesCanBeRebuilt(Invariant):
 
     def promised(self) -> list[FragmentMerged]:
         """The merges whose versions retention promises, oldest first."""
-        return [merge for at, merge in self._merges.values() if self._horizon.has_blobs_at(at)]
+        return [
+            merge
+            for position, merge in self._merges.values()
+            if self._horizon.has_blobs_at(position)
+        ]
 
     def check_delete(self, key: str) -> None:
         """Checks a blob about to be deleted."""
@@ -135,31 +142,36 @@ class PromisedStatesCanBeRebuilt(Invariant):
 
     def _needed(self) -> dict[str, tuple[int, str]]:
         if self._needs is None:
-            self._needs = {key: (each.bytes, user) for (key, each), user in self._find_needs()}
+            self._needs = {
+                key: (manifest.bytes, user) for (key, manifest), user in self._find_needs()
+            }
         return self._needs
 
     def _find_needs(self) -> Iterator[tuple[Blob, str]]:
+        """Yields each blob that must be in the store, with a description of what needs it."""
         for _, merge in self._merges.values():
             if merge.stored == "patch":
                 yield blobs_made_by(self._run, merge)["report"], f"merge {merge.step}"
         visited: set[Version] = set()
         for promised in self.promised():
             user = f"version {promised.version} of fragment {promised.fragment}"
-            version = promised.fragment, promised.version
-            while version in self._merges and version not in visited:
-                visited.add(version)
-                yield from ((blob, user) for blob in self._blobs_for(version))
-                if version not in self._stored:
-                    version = promised.fragment, version[1] - 1
+            fragment = promised.fragment
+            version = promised.version
+            # Back to the nearest stored version, from which this one is rebuilt.
+            while (fragment, version) in self._merges and (fragment, version) not in visited:
+                visited.add((fragment, version))
+                yield from ((blob, user) for blob in self._blobs_for((fragment, version)))
+                if (fragment, version) not in self._stored:
+                    version -= 1
 
     def _blobs_for(self, version: Version) -> Sequence[Blob]:
-        """Its stored state, or else what leads to it from the version before."""
+        """A version's stored blobs, or else those that lead to it from the version before."""
         _, merge = self._merges[version]
-        made = blobs_made_by(self._run, merge)
+        blobs = blobs_made_by(self._run, merge)
         if version in self._stored:
-            return [made[name] for name in ("parameters", "momentum", "residual") if name in made]
+            return [blobs[name] for name in ("parameters", "momentum", "residual") if name in blobs]
         deltas = [self._deltas[position] for position in merge.contributions]
-        return [made.get("patch", made["parameters"]), *deltas]
+        return [blobs.get("patch", blobs["parameters"]), *deltas]
 
 
 def replaced_keys(run: str, envelopes: Iterable[Envelope]) -> set[str]:

@@ -30,7 +30,7 @@ RUN_WIDTH_MAX = 64
 GAP = "  "
 GAP_WIDTH = len(GAP)
 OFFERS_MAX = 20_000  # offers and rounds to remember: events refer only to recent ones
-LEAD_WIDTH = 8 + 1 + 8 + 1 + 5 + GAP_WIDTH
+LEAD_WIDTH = 8 + 1 + 8 + 1 + 5 + GAP_WIDTH  # the columns position, time and merge
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class VectorClocks:
     _steps_by_learner: dict[str, Steps] = field(default_factory=dict)
 
     def add(self, envelope: Envelope) -> VectorClock:
-        """The clock of this event."""
+        """Takes in the next event, and returns what its sender had seen."""
         assert envelope.position == len(self._steps_at), "clocks need every event, in order"
         event = envelope.event
         before = self._steps_at[-1]
@@ -113,7 +113,12 @@ def make_row(
     """The row of an event; `offers` are the earlier offers by position."""
     event = envelope.event
     text, level, learner = describe(event)
-    run, cells = ("", {learner: text}) if learner else (text, describe_offers(event, offers))
+    if learner:
+        run = ""
+        cells = {learner: text}
+    else:
+        run = text
+        cells = describe_offers(event, offers)
     return TableRow(
         envelope.position, envelope.time_seconds, step, run, cells, event.kind, level, clock
     )
@@ -137,7 +142,9 @@ class TableBuilder:
                 yield row
 
     def _row_of(self, envelope: Envelope) -> TableRow | None:
-        event, selection = envelope.event, self.filter
+        """Takes in the next event, and returns its row unless the filter drops it."""
+        event = envelope.event
+        selection = self.filter
         clock = self._clocks.add(envelope) if selection.clocks else None
         self._remember(envelope)
         last = selection.last if selection.last is not None else envelope.position
@@ -152,11 +159,13 @@ class TableBuilder:
         return None if cell is None else replace(row, cells={selection.learner: cell})
 
     def _remember(self, envelope: Envelope) -> None:
+        """Keeps what later rows refer to: recent offers, the fragments of rounds, and the step."""
         event = envelope.event
         if isinstance(event, DeltaOffered):
             self._offers[envelope.position] = event
             if len(self._offers) > OFFERS_MAX:
-                del self._offers[next(iter(self._offers))]
+                oldest = next(iter(self._offers))
+                del self._offers[oldest]
         elif isinstance(event, RoundOpened):
             self._fragments[event.round] = event.fragment
             self._fragments.pop(event.round - OFFERS_MAX, None)

@@ -41,7 +41,8 @@ class LiveTable:
         """Prints one event, unless it precedes `first`."""
         event = envelope.event
         self.position = envelope.position
-        self.closed = self.closed or isinstance(event, RunClosed)
+        if isinstance(event, RunClosed):
+            self.closed = True
         if isinstance(event, LearnerJoined):
             self._names = tuple(sorted({*self._names, event.learner}))
         for row in self._rows.rows([envelope]):
@@ -60,7 +61,7 @@ async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
         first = await parse_first(tape, start)
         table = LiveTable(first)
         printing = asyncio.create_task(_print(tape, table))
-        stop_on_signal(lambda: printing.cancelling() or printing.cancel())  # once: it cleans up
+        stop_on_signal(lambda: _cancel_once(printing))
         await asyncio.wait([printing])
         if not printing.cancelled():
             printing.result()
@@ -71,6 +72,11 @@ async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
         "from": first,
         "position": max(table.position, first - 1),
     }
+
+
+def _cancel_once(task: asyncio.Task[None]) -> None:
+    if not task.cancelling():  # a second cancellation would interrupt its clean-up
+        task.cancel()
 
 
 async def _print(tape: Tape, table: LiveTable) -> None:

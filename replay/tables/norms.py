@@ -20,7 +20,7 @@ class ContributionNorm:
 
 
 def read_norms(store: BlobStore, run: str, merge: FragmentMerged) -> dict[int, ContributionNorm]:
-    """By the position of each contribution.
+    """Reads the norm of each merged delta from the merge's report, by the delta's position.
 
     Raises BlobMissing if retention deleted the report or the tape is synthetic, BlobCorrupt, and
     the errors of the store.
@@ -29,8 +29,8 @@ def read_norms(store: BlobStore, run: str, merge: FragmentMerged) -> dict[int, C
     report = decode_report(read_small(store, key, merge.report))
     return {
         contributor.position: ContributionNorm(
-            math.hypot(*(tensor.norms[index] for tensor in report.tensors)),
-            sum(tensor.clips[index] < 1 for tensor in report.tensors),
+            norm=math.hypot(*(tensor.norms[index] for tensor in report.tensors)),
+            clipped_tensors=sum(tensor.clips[index] < 1 for tensor in report.tensors),
         )
         for index, contributor in enumerate(report.contributors)
     }

@@ -29,9 +29,9 @@ def print_tape(source: TapeSource, selection: TableFilter) -> None:
     """
     names, fragments = _learners_and_fragments(source)
     if selection.fragment is not None and selection.fragment >= fragments:
+        known = f"0 to {fragments - 1}" if fragments else "none"
         raise NotReached(
-            f"run {source.run}: no fragment {selection.fragment} is on the tape; known: "
-            + (f"0 to {fragments - 1}" if fragments else "none")
+            f"run {source.run}: no fragment {selection.fragment} is on the tape; known: {known}"
         )
     if selection.learner is not None:
         if selection.learner not in names:
@@ -52,17 +52,18 @@ def print_tape(source: TapeSource, selection: TableFilter) -> None:
 
 def _learners_and_fragments(source: TapeSource) -> tuple[tuple[str, ...], int]:
     """The sorted learner ids and the number of fragments in the readable part of the tape."""
-    found: dict[str, None] = {}
+    names = set()
     fragments = 0
     with suppress(Corrupt):  # the second pass raises it, after printing the earlier rows
         for envelope in source.envelopes():
             if isinstance(envelope.event, LearnerJoined):
-                found[envelope.event.learner] = None
+                names.add(envelope.event.learner)
                 fragments = len(envelope.event.versions)
-    return tuple(sorted(found)), fragments
+    return tuple(sorted(names)), fragments
 
 
 def _print_coloured(rows: Iterator[TableRow], names: tuple[str, ...], clocks: bool) -> None:
+    """Prints the table in colour, with columns that fit the terminal's width."""
     from rich.console import Console
     from rich.text import Text
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from decodiloco.monitor.rounds import IncarnationFold, OfferRecord, RoundFold
+from decodiloco.monitor.rounds import IncarnationFold, OfferRecord, RoundFold, RoundRecord
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, EvaluationReported, FragmentMerged
 
@@ -100,12 +100,20 @@ class EvaluationRow(NamedTuple):
     score: float | None  # if the loss is a negated one
 
 
+def _merged_rounds(rounds: RoundFold, envelopes: Iterable[Envelope]) -> Iterator[RoundRecord]:
+    """Feeds the tape to `rounds`, and yields each round as it is merged."""
+    for envelope in envelopes:
+        if record := rounds.apply(envelope):
+            yield record
+
+
 def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
     """One row per merge, by step."""
-    for record in filter(None, map(RoundFold().apply, envelopes)):
+    for record in _merged_rounds(RoundFold(), envelopes):
         assert record.merged is not None
-        merge, contributions = record.merged.event, record.with_outcome("merged")
-        fates = Counter(each.fate for each in record.offers)
+        merge = record.merged.event
+        contributions = record.with_outcome("merged")
+        outcomes = Counter(offer.fate for offer in record.offers)
         yield MergeRow(
             step=merge.step,
             position=record.merged.position,
@@ -118,12 +126,12 @@ def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
             quorum_seconds=record.quorum_seconds,
             grace_seconds=record.grace_seconds,
             merge_seconds=merge.merge_seconds,
-            learners=" ".join(sorted(each.event.learner for each in contributions)),
-            tokens=sum(each.event.tokens for each in contributions),
-            merged=fates["merged"],
-            left_out=fates["left_out"],
-            superseded=fates["superseded"],
-            refused=fates["refused"],
+            learners=" ".join(sorted(offer.event.learner for offer in contributions)),
+            tokens=sum(offer.event.tokens for offer in contributions),
+            merged=outcomes["merged"],
+            left_out=outcomes["left_out"],
+            superseded=outcomes["superseded"],
+            refused=outcomes["refused"],
             outer_gradient_norm=merge.outer_gradient_norm,
         )
 
@@ -131,19 +139,23 @@ def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
 def offer_rows(envelopes: Iterable[Envelope], norms_of: NormsOf | None) -> Iterator[OfferRow]:
     """One row per admitted or refused offer, by the merge that ended its round."""
     rounds = RoundFold()
-    for record in filter(None, map(rounds.apply, envelopes)):
+    for record in _merged_rounds(rounds, envelopes):
         assert record.merged is not None
-        merge, weights = record.merged.event, record.weights()
+        merge = record.merged.event
+        weights = record.weights()
         norms = norms_of(merge) if norms_of else {}
-        for each in record.offers:
-            yield _offer_row(each, merge.step, weights.get(each.position), norms.get(each.position))
-    for each in rounds.remaining_offers():
-        yield _offer_row(each, None, None, None)
+        for offer in record.offers:
+            yield _offer_row(
+                offer, merge.step, weights.get(offer.position), norms.get(offer.position)
+            )
+    for offer in rounds.remaining_offers():
+        yield _offer_row(offer, None, None, None)
 
 
 def _offer_row(
     offer: OfferRecord, step: int | None, weight: float | None, norm: ContributionNorm | None
 ) -> OfferRow:
+    """The row of an offer; `step`, `weight` and `norm` are those of its merge, if it had one."""
     event = offer.event
     admitted = event if isinstance(event, DeltaOffered) else None
     return OfferRow(
@@ -173,36 +185,40 @@ def _offer_row(
 
 def incarnation_rows(envelopes: Iterable[Envelope]) -> Iterator[IncarnationRow]:
     """One row per incarnation of a learner, in the order of their joins."""
-    rounds, incarnations = RoundFold(), IncarnationFold()
-    fates: Counter[tuple[str, int, str]] = Counter()
+    rounds = RoundFold()
+    incarnations = IncarnationFold()
+    outcomes: Counter[tuple[str, int, str]] = Counter()
 
     def count(offers: list[OfferRecord]) -> None:
-        fates.update((each.event.learner, each.event.incarnation, each.fate) for each in offers)
+        outcomes.update(
+            (offer.event.learner, offer.event.incarnation, offer.fate) for offer in offers
+        )
 
     for envelope in envelopes:
         incarnations.apply(envelope)
         if record := rounds.apply(envelope):
             count(record.offers)
     count(rounds.remaining_offers())
-    for each in incarnations.records:
-        joined, incarnation = each.joined.event, each.joined.position
+    for history in incarnations.records:
+        joined = history.joined.event
+        incarnation = history.joined.position
         yield IncarnationRow(
             learner=joined.learner,
             incarnation=incarnation,
             region=joined.region,
-            joined_time=each.joined.time_seconds,
-            ended_time=each.ended_seconds,
-            status=each.status,
-            reason=each.reason,
-            times_lost=each.times_lost,
+            joined_time=history.joined.time_seconds,
+            ended_time=history.ended_seconds,
+            status=history.status,
+            reason=history.reason,
+            times_lost=history.times_lost,
             optimizer_state=joined.moments.source,
-            inner_steps=each.inner_steps,
-            tokens=each.tokens,
-            merged=fates[joined.learner, incarnation, "merged"],
-            left_out=fates[joined.learner, incarnation, "left_out"],
-            superseded=fates[joined.learner, incarnation, "superseded"],
-            refused=fates[joined.learner, incarnation, "refused"],
-            waiting=fates[joined.learner, incarnation, "waiting"],
+            inner_steps=history.inner_steps,
+            tokens=history.tokens,
+            merged=outcomes[joined.learner, incarnation, "merged"],
+            left_out=outcomes[joined.learner, incarnation, "left_out"],
+            superseded=outcomes[joined.learner, incarnation, "superseded"],
+            refused=outcomes[joined.learner, incarnation, "refused"],
+            waiting=outcomes[joined.learner, incarnation, "waiting"],
             fingerprint=joined.fingerprint,
         )
 
@@ -210,7 +226,8 @@ def incarnation_rows(envelopes: Iterable[Envelope]) -> Iterator[IncarnationRow]:
 def evaluation_rows(envelopes: Iterable[Envelope]) -> Iterator[EvaluationRow]:
     """One row per validation loss, in tape order."""
     for envelope in envelopes:
-        if isinstance(event := envelope.event, EvaluationReported):
+        event = envelope.event
+        if isinstance(event, EvaluationReported):
             yield EvaluationRow(
                 step=event.step,
                 position=envelope.position,

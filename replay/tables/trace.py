@@ -100,30 +100,36 @@ def trace_entries(envelopes: Iterable[Envelope], first: int = 1) -> Iterator[Tra
 
 
 def _with_trace_times(envelopes: Iterable[Envelope]) -> Iterator[Envelope]:
-    """Times count from the first event and strictly increase, so that spans nest in tape order.
+    """Rewrites the records' times to count from the first event and to increase strictly.
 
-    The events of a batch share one time, and a new leader's clock may be behind the old one's.
+    Then spans nest in tape order. The events of a batch share one time, and a new leader's clock
+    may be behind the old one's.
     """
-    before, elapsed, micros = math.inf, 0.0, -GAP_MICROS
+    previous_seconds = math.inf
+    elapsed = 0.0
+    micros = -GAP_MICROS
     for envelope in envelopes:
-        elapsed += max(0.0, envelope.time_seconds - before)
-        before = envelope.time_seconds
+        elapsed += max(0.0, envelope.time_seconds - previous_seconds)
+        previous_seconds = envelope.time_seconds
         micros = max(micros + GAP_MICROS, round(elapsed * MICROS))
         yield replace(envelope, time_seconds=micros / MICROS)
 
 
 class TraceTimeline:
-    """A round is written when it is merged; incarnations and leader terms at the end."""
+    """Builds a trace: a round when it is merged, incarnations and leader terms at the end."""
 
     def __init__(self, first: int) -> None:
         self._first = first
-        self._begin = self._now = 0.0
-        self._rounds, self._incarnations = RoundFold(), IncarnationFold()
+        self._begin = 0.0
+        self._now = 0.0
+        self._rounds = RoundFold()
+        self._incarnations = IncarnationFold()
         self._takeovers: list[Stamped[SyncerTookOver]] = []
         self._tracks = TraceTracks()
         self._run = self._tracks.get("syncer", "run")
 
     def apply(self, envelope: Envelope) -> Iterator[TraceEntry]:
+        """Takes in the next event, and yields the entries that it completes."""
         self._now = envelope.time_seconds
         self._incarnations.apply(envelope)
         record = self._rounds.apply(envelope)
@@ -138,6 +144,7 @@ class TraceTimeline:
                 yield from self._settled_offers(record)
 
     def finish(self) -> Iterator[TraceEntry]:
+        """Yields what is open at the end of the tape: rounds, offers, leaders and incarnations."""
         self._now += GAP_MICROS / MICROS
         for record in self._rounds.unmerged_rounds():
             yield from self._round(record)
@@ -145,22 +152,29 @@ class TraceTimeline:
             yield self._offer(offer, None)
         end = self._now
         for term in reversed(self._takeovers):
-            name, fence = f"leader {term.event.syncer}", term.event.fence
+            name = f"leader {term.event.syncer}"
+            fence = term.event.fence
             yield from self._clipped(self._run, name, term.time_seconds, end, {"fence": fence})
             end = term.time_seconds
-        for each in self._incarnations.records:
-            joined = each.joined
+        for incarnation in self._incarnations.records:
+            joined = incarnation.joined
             yield from self._clipped(
                 self._learner(joined.event.learner),
                 f"incarnation {joined.position}",
                 joined.time_seconds,
-                self._now if each.ended_seconds is None else each.ended_seconds,
-                {"status": each.status, "reason": each.reason, "tokens": each.tokens},
+                self._now if incarnation.ended_seconds is None else incarnation.ended_seconds,
+                {
+                    "status": incarnation.status,
+                    "reason": incarnation.reason,
+                    "tokens": incarnation.tokens,
+                },
             )
         yield from self._tracks.names()
 
     def _event(self, envelope: Envelope) -> Iterator[TraceEntry]:
-        event, now = envelope.event, self._now
+        """Draws one event as a point of a chart, or as a mark on a learner's or the run's track."""
+        event = envelope.event
+        now = self._now
         match event:
             case DeltaOffered(learner=learner, loss=loss):
                 if math.isfinite(loss):
@@ -181,16 +195,18 @@ class TraceTimeline:
                 yield track.mark(text, now, {"position": envelope.position, "kind": event.kind})
 
     def _round(self, record: RoundRecord) -> Iterator[TraceEntry]:
-        """A round that ends now, and within it the phases of each attempt."""
+        """Draws a round that ends now, and within it the phases of each attempt."""
         if record.opened is None:
             return
-        track, begin = self._fragment(record), record.opened.time_seconds
+        track = self._fragment(record)
+        begin = record.opened.time_seconds
         args: dict[str, object] = {"version": record.version}
         if record.merged is not None:
             args |= {"step": record.merged.event.step, "position": record.merged.position}
         yield track.span(f"round {record.round}", begin, self._now, args)
         for attempt in record.attempts:
-            closed, abandoned = attempt.closed.time_seconds, attempt.abandoned
+            closed = attempt.closed.time_seconds
+            abandoned = attempt.abandoned
             quorum = max(begin, closed - attempt.grace_seconds)
             yield track.span("quorum", begin, quorum, {})
             yield track.span("grace", quorum, closed, {"reason": attempt.closed.event.reason})
@@ -198,7 +214,9 @@ class TraceTimeline:
             yield track.span("abandoned merge" if abandoned else "merge", closed, begin, {})
 
     def _settled_offers(self, record: RoundRecord) -> Iterator[TraceEntry]:
-        weights, target = record.weights(), self._fragment(record)
+        """Draws a merged round's offers, with an arrow from each merged one to the merge."""
+        weights = record.weights()
+        target = self._fragment(record)
         for offer in record.offers:
             yield self._offer(offer, weights.get(offer.position))
             if offer.fate == "merged" and record.attempts:
@@ -207,7 +225,9 @@ class TraceTimeline:
                 yield from track.arrow(offer.position, offer.time_seconds, target, closed)
 
     def _offer(self, offer: OfferRecord, weight: float | None) -> TraceEntry:
-        event, track = offer.event, self._learner(offer.event.learner)
+        """Draws an offer on its learner's track, labelled with its outcome."""
+        event = offer.event
+        track = self._learner(offer.event.learner)
         args = {
             "position": offer.position,
             "round": event.round,
@@ -222,6 +242,7 @@ class TraceTimeline:
     def _clipped(
         self, track: TraceTrack, name: str, begin: float, end: float, args: dict[str, object]
     ) -> Iterator[TraceEntry]:
+        """Draws the part of a span that lies after the start of the trace."""
         if end > self._begin:
             yield track.span(name, max(begin, self._begin), end, args)
 

@@ -37,7 +37,7 @@ SCRIPT_END = re.compile(r"<(?=/script|!--)", re.IGNORECASE)
 
 
 def write_table(tape: SinglePass, what: str, path: Path, with_norms: bool) -> int:
-    """Returns the number of rows."""
+    """Writes the table `what` as CSV or Parquet, by the path's suffix. Returns its rows."""
     write = writer_for(path)
     offers = _offers_with_norms(tape) if with_norms else rows.offer_rows(tape, None)
     tables: dict[str, tuple[type, Rows]] = {  # generators: only the chosen one reads the tape
@@ -46,11 +46,13 @@ def write_table(tape: SinglePass, what: str, path: Path, with_norms: bool) -> in
         "learners": (rows.IncarnationRow, rows.incarnation_rows(tape)),
         "evaluations": (rows.EvaluationRow, rows.evaluation_rows(tape)),
     }
+    row_class, table_rows = tables[what]
     with output_file(path, "table") as temporary:
-        return write(temporary, *tables[what])
+        return write(temporary, row_class, table_rows)
 
 
 def _offers_with_norms(tape: SinglePass) -> Iterator[rows.OfferRow]:
+    """The offer rows with norms from the store. A note names the merges whose report is gone."""
     envelopes = iter(tape)
     first = next(envelopes, None)
     if first is None:
@@ -75,7 +77,7 @@ def _offers_with_norms(tape: SinglePass) -> Iterator[rows.OfferRow]:
 
 
 def writer_for(path: Path) -> Callable[[Path, type, Rows], int]:
-    """Chooses by suffix. Raises UsageError for another suffix, or if pyarrow is missing."""
+    """The table writer for a path's suffix. Raises UsageError for another, or without pyarrow."""
     suffix = path.suffix.lower()
     if suffix == ".csv":
         return write_csv
@@ -87,7 +89,7 @@ def writer_for(path: Path) -> Callable[[Path, type, Rows], int]:
 
 
 def write_csv(path: Path, row_class: type, rows: Rows) -> int:
-    """RFC 4180 in UTF-8, one line per row. No cell is a formula."""
+    """Writes RFC 4180 in UTF-8, one line per row, and returns the count. No cell is a formula."""
     count = 0
     with path.open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC)
@@ -107,15 +109,16 @@ def _csv_cell(value: object) -> object:
 
 
 def write_parquet(path: Path, row_class: type, rows: Rows) -> int:
-    """Typed columns with unchanged values."""
+    """Writes typed columns with unchanged values. Returns the number of rows."""
     import pyarrow as pa
     from pyarrow.parquet import ParquetWriter
 
     types = {int: pa.int64(), float: pa.float64(), str: pa.string(), bool: pa.bool_()}
-    schema = pa.schema(
-        (name, types[next(iter(get_args(hint)), hint)])  # `int | None` is a column of int
-        for name, hint in get_type_hints(row_class).items()
-    )
+    columns = []
+    for name, hint in get_type_hints(row_class).items():
+        value_type, *_ = get_args(hint) or (hint,)  # `int | None` is a column of int
+        columns.append((name, types[value_type]))
+    schema = pa.schema(columns)
     count = 0
     with path.open("wb") as file, ParquetWriter(file, schema, compression="zstd") as writer:
         while group := list(islice(rows, ROWS_PER_GROUP)):
@@ -125,15 +128,19 @@ def write_parquet(path: Path, row_class: type, rows: Rows) -> int:
 
 
 def write_trace(tape: SinglePass, path: Path, first: int, last: int | None) -> int:
-    """Returns the number of entries. Raises NotReached if the tape ends before `first`."""
-    entries, count = trace_entries(islice(tape, last), first), 0
+    """Writes the positions `first` to `last` as a trace, and returns the number of entries.
+
+    Raises NotReached if the tape ends before `first`.
+    """
+    entries = trace_entries(islice(tape, last), first)
+    count = 0
     with (
         output_file(path, "trace") as temporary,
         gzip.open(temporary, "wb", 3) if path.suffix == ".gz" else temporary.open("wb") as file,
     ):
         file.write(b'{"traceEvents":[\n')
         while line := list(islice(entries, ENTRIES_PER_LINE)):
-            text = to_json(line, separators=(",", ":"), ensure_ascii=False)[1:-1]
+            text = to_json(line, separators=(",", ":"), ensure_ascii=False)[1:-1]  # no brackets
             file.write((b",\n" if count else b"") + SCRIPT_END.sub(r"\\u003c", text).encode())
             count += len(line)
         file.write(b"\n]}\n")

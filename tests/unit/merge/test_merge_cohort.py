@@ -9,8 +9,8 @@ from decodiloco.config import GatesConfig
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import AbandonedMerge
 from decodiloco.store.formats.tensors import encode_tensors
-from replay.invariants import reference_merge
-from replay.invariants.reference_merge import NormHistory, ReferenceWindow
+from replay.invariants import reference_gates
+from replay.invariants.reference_gates import NormHistory, ReferenceWindow
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_squares
 from tests.support.merge_orders import TENSORS, digests, report_of
@@ -156,7 +156,7 @@ def test_a_merge_that_was_settled_before_leaves_nobody_out(bench):
 
 
 def find_outlier(deltas, steps, gates, left_out):
-    return reference_merge.find_outlier(
+    return reference_gates.find_outlier(
         ReferenceWindow(1, deltas, steps, NormHistory()), gates, left_out, deltas[0]
     )
 

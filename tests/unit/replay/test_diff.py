@@ -5,15 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from fractions import Fraction
 
-from replay.diff.comparison import (
-    ComparedTape,
-    Comparison,
-    FieldChange,
-    compare,
-    field_changes,
-    format_value,
-    summarize_state,
-)
+from replay.diff.comparison import ComparedTape, Comparison, compare, summarize_state
+from replay.diff.field_changes import FieldChange, field_changes, format_value
 from replay.diff.merges import MergeCollector
 from replay.diff.report import comparison_as_json, report_lines, side_by_side
 from streams.codec import make_envelope

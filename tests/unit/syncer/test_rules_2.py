@@ -13,7 +13,7 @@ from decodiloco.protocol.commands import ChangeQuorum
 from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
 from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
-from replay.diff.comparison import field_changes
+from replay.diff.field_changes import field_changes
 from replay.errors import Differs, InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
