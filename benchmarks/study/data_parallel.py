@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from replay.goodput import draws
 from replay.goodput.learner import simulate_learner
 from replay.goodput.settings import Scenario
-from replay.goodput.synthetic_cluster import uninterrupted, with_failures
+from replay.goodput.step_schedule import uninterrupted, with_failures
 from replay.goodput.synthetic_learner import batch_with_share
 
 SLACK_STEPS = 200.0

@@ -1,14 +1,4 @@
-"""What decoupled training is compared with: a blocking quorum, and restarts from checkpoints.
-
-`run_with_barrier` gives the cost of a blocking quorum: a barrier for the K fastest learners every H
-steps. Decoupled DiLoCo has no such barrier. The paper's K = M without a grace window has one (table
-5), and it is an upper bound on the cost of a larger quorum.
-
-`CheckpointedJob` is data parallelism with checkpoints: the exact formula (Daly 2006), and a
-simulation to check it. tau is the work between two checkpoints, C what one costs, R a restore, M
-the mean time between failures of the whole job; all in seconds. Failures are exponential and may
-strike at any time.
-"""
+"""What decoupled training is compared with: a blocking quorum, and restarts from checkpoints."""
 
 from __future__ import annotations
 
@@ -41,14 +31,21 @@ def run_with_barrier(
 ) -> BarrierOutcome:
     """Simulates rounds that end when the K-th fastest learner has trained H steps.
 
+    Decoupled DiLoCo has no such barrier. The paper's K = M without a grace window has one (table
+    5), and it is an upper bound on the cost of a larger quorum.
+
     Faster learners wait. Slower ones are interrupted, and their partial work still counts, weighted
     by tokens and steps. Step time varies by +- `jitter` per learner and round.
     """
     sync = scenario.sync
     timelines = [Timeline(history.intervals) for history in histories]
-    lengths = [sync.inner_steps * scenario.step_seconds(m) for m in range(len(histories))]
-    useful = waited = 0.0
-    begin, rounds = 0.0, 0
+    lengths = [
+        sync.inner_steps * scenario.step_seconds(learner) for learner in range(len(histories))
+    ]
+    useful = 0.0
+    waited = 0.0
+    begin = 0.0
+    rounds = 0
     while begin < until_seconds:
         finishes = []
         for timeline, length in zip(timelines, lengths, strict=True):
@@ -58,11 +55,13 @@ def run_with_barrier(
             )
         end = min(sorted(finishes)[sync.quorum - 1], until_seconds)
         for timeline, finish in zip(timelines, finishes, strict=True):
-            work_before, work_after = timeline.worked_until(begin), timeline.worked_until(end)
+            work_before = timeline.worked_until(begin)
+            work_after = timeline.worked_until(end)
             done = work_after if finish >= end else timeline.worked_until(finish)
             useful += done - work_before
             waited += work_after - done
-        begin, rounds = end, rounds + 1
+        begin = end
+        rounds += 1
     total = until_seconds * len(histories)
     return BarrierOutcome(useful / total, waited / total, rounds)
 
@@ -74,7 +73,8 @@ class Timeline:
     """
 
     def __init__(self, intervals: SteppingIntervals) -> None:
-        self._begins, self._ends = intervals.begins, intervals.ends
+        self._begins = intervals.begins
+        self._ends = intervals.ends
         self._shares = intervals.shares
         lengths = [end - begin for begin, end in zip(self._begins, self._ends, strict=True)]
         self._stepped = [0.0, *accumulate(lengths)]
@@ -93,8 +93,8 @@ class Timeline:
         """The inverse of `stepped_until`; infinity if the learner never steps that long."""
         index = bisect_right(self._stepped, stepped_seconds) - 1
         if index >= len(self._begins):
-            ends = self._ends[-1] if self._ends else 0.0
-            return ends if stepped_seconds == self._stepped[-1] else float("inf")
+            last_end = self._ends[-1] if self._ends else 0.0
+            return last_end if stepped_seconds == self._stepped[-1] else float("inf")
         return self._begins[index] + (stepped_seconds - self._stepped[index])
 
     def _sum_until(self, time: float, sums: list[float], weighted: bool) -> float:
@@ -107,7 +107,11 @@ class Timeline:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointedJob:
-    """A job that saves every `interval_seconds` of work and restores after a failure."""
+    """A data-parallel job that saves every `interval_seconds` of work and restores after a failure.
+
+    In the formulas, tau is the interval, C the time to save, R the time to restore, and M the mean
+    time between failures of the whole job. Failures are exponential and may strike at any time.
+    """
 
     mtbf_seconds: float
     interval_seconds: float
@@ -116,10 +120,12 @@ class CheckpointedJob:
 
 
 def daly_efficiency(job: CheckpointedJob) -> float:
-    """E = tau / (M e^(R/M) (e^((tau + C)/M) - 1)), exact for exponential failures."""
-    m = job.mtbf_seconds
+    """The useful fraction of time (Daly 2006): tau / (M e^(R/M) (e^((tau + C)/M) - 1))."""
+    mtbf = job.mtbf_seconds
     cycle = job.interval_seconds + job.save_seconds
-    return job.interval_seconds / (m * math.exp(job.restore_seconds / m) * math.expm1(cycle / m))
+    return job.interval_seconds / (
+        mtbf * math.exp(job.restore_seconds / mtbf) * math.expm1(cycle / mtbf)
+    )
 
 
 def young_interval_seconds(mtbf_seconds: float, save_seconds: float) -> float:
@@ -130,12 +136,12 @@ def young_interval_seconds(mtbf_seconds: float, save_seconds: float) -> float:
 def simulate_job(
     job: CheckpointedJob, failures: int, uniforms: Iterator[float]
 ) -> dict[str, float]:
-    """Shares of time by class, summing to 1, over `failures` failures."""
+    """Simulates `failures` failures of a job. Returns the fractions of time by class."""
     seconds = dict.fromkeys(CHECKPOINT_CLASSES, 0.0)
     cycle = job.interval_seconds + job.save_seconds
     restoring = False
     for _ in range(failures):
-        remaining = -math.log1p(-next(uniforms)) * job.mtbf_seconds
+        remaining = -math.log1p(-next(uniforms)) * job.mtbf_seconds  # until the next failure
         if restoring:
             spent = min(remaining, job.restore_seconds)
             seconds["restore"] += spent

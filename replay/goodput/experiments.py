@@ -78,7 +78,8 @@ def simulate_table(
     scenario: Scenario, clocks: Sequence[Clock], length: RunLength, report_progress: ReportProgress
 ) -> Iterator[Cell]:
     """The 30 cells of the paper's table 1, for each clock; only the cluster varies."""
-    done, total = 0, len(clocks) * len(TABLE_1) * len(CHIPS)
+    done = 0
+    total = len(clocks) * len(TABLE_1) * len(CHIPS)
     for clock in clocks:
         for row in TABLE_1:
             for chips in CHIPS:
@@ -99,9 +100,10 @@ class PaperErrors:
 
 
 def compare_with_paper(cells: Iterable[Cell]) -> PaperErrors:
-    """Every cell must be one of table 1."""
+    """How far simulated cells are from the paper's. Every cell must be one of table 1."""
     rows = {(row.learners, row.elastic): row for row in TABLE_1}
-    goodput, uptime = [], []
+    goodput = []
+    uptime = []
     for cell in cells:
         row = rows[cell.learners, cell.elastic]
         column = CHIPS.index(cell.chips)
@@ -113,9 +115,10 @@ def compare_with_paper(cells: Iterable[Cell]) -> PaperErrors:
 
 def simulate_rounds(scenario: Scenario, days: float, seed: int) -> RoundsOutcome:
     """Simulates the merge rounds under the failures of one seed."""
-    seconds, learners = days * DAY_SECONDS, range(scenario.cluster.learners)
+    seconds = days * DAY_SECONDS
+    learners = range(scenario.cluster.learners)
     histories = simulate_histories(scenario, seconds, seed)
-    steps = [draws.uniforms(seed, draws.ROUNDS, m) for m in learners]
+    steps = [draws.uniforms(seed, draws.ROUNDS, learner) for learner in learners]
     syncer = draws.uniforms(seed, draws.SYNCER)
     return RoundsSimulation(scenario, histories, seconds, steps, syncer).run()
 

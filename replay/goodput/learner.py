@@ -1,11 +1,8 @@
-"""Simulates one learner under chip failures: when it steps, and with how many slices.
+"""Simulates learners under chip failures, and sums up their goodput, uptime and lost time.
 
 The failures of n chips form one Poisson process of rate n / MTBI. Failures that hit a slice that is
 already down are discarded (thinning). The simulation jumps from failure to failure, so its cost
 does not depend on the number of chips or steps.
-
-`summarize_learners` aggregates the learners of a cluster into goodput, uptime and a breakdown of
-lost time.
 """
 
 from __future__ import annotations
@@ -30,8 +27,8 @@ TIME_CLASSES = (
     "restart",  # restarting a non-elastic learner
 )
 
-GRID = 20_001
-TAIL = 1e-13
+GRID = 20_001  # points of the integral that gives the mean recovery time
+TAIL = 1e-13  # the fraction of the longest delays that it leaves out
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,13 +70,16 @@ def simulate_learner(
 
 
 class _LearnerSimulation:
-    """`hazard_left` is the time until the next failure, in seconds of the failure clock."""
+    """One learner's state in time. `hazard_left` is the exposed time until its next failure."""
 
     def __init__(
         self, scenario: Scenario, learner: int, until: float, uniforms: Iterator[float]
     ) -> None:
-        failures, costs = scenario.failures, scenario.costs
-        self.until, self.uniforms, self.costs = until, uniforms, costs
+        failures = scenario.failures
+        costs = scenario.costs
+        self.until = until
+        self.uniforms = uniforms
+        self.costs = costs
         self.return_delay = return_delay_of(
             failures.return_seconds, failures.return_a, failures.return_c
         )
@@ -110,7 +110,8 @@ class _LearnerSimulation:
 
     def _train(self) -> None:
         """Steps until a slice recovers, a chip fails or the simulation ends."""
-        step, now = self.step, self.now
+        step = self.step
+        now = self.now
         safe_steps = self.hazard_left // step  # complete steps before the next failure
         steps = math.ceil((self.until - now) / step)
         if self.return_times:
@@ -126,15 +127,18 @@ class _LearnerSimulation:
         end = now + length
         failed = False
         while self.hazard_left <= 0.0:
-            failed = self._fail_slice(end) or failed
+            if self._fail_slice(end):
+                failed = True
             self.hazard_left += self._draw_hazard()
-        self._record_steps(length, 0.0 if self.keeps_failing_step or not failed else step, share)
+        is_step_lost = failed and not self.keeps_failing_step
+        self._record_steps(length, step if is_step_lost else 0.0, share)
         if failed and self.elastic:
             self._scale_down()
 
     def _record_steps(self, length: float, lost: float, share: float) -> None:
         """Records stepping time, truncated at the end of the simulation."""
-        begin, end = self.now, min(self.now + length, self.until)
+        begin = self.now
+        end = min(self.now + length, self.until)
         kept = max(0.0, min(end, begin + length - lost) - begin)
         self.seconds["useful"] += kept * share
         self.seconds["lost_step"] += (end - begin - kept) * share
@@ -147,9 +151,9 @@ class _LearnerSimulation:
     def _scale_down(self) -> None:
         """Drops the failed slices. Another failure restarts the reconfiguration."""
         while self.now < self.until:
-            if self._pause("detection", self.costs.detection_seconds) and self._pause(
-                "down_scale", self.costs.down_seconds
-            ):
+            if not self._pause("detection", self.costs.detection_seconds):
+                continue
+            if self._pause("down_scale", self.costs.down_seconds):
                 return
 
     def _scale_up(self) -> None:
@@ -193,14 +197,14 @@ class _LearnerSimulation:
         self.seconds[kind] += end - self.now
         self.now = end
 
-    def _fail_slice(self, at: float) -> bool:
+    def _fail_slice(self, time: float) -> bool:
         """Applies one failure. Returns False if it hits a slice that is already down."""
         if not self.elastic:  # recovered slices can fail again while they wait for the others
-            while self.return_times and self.return_times[0] <= at:
+            while self.return_times and self.return_times[0] <= time:
                 heappop(self.return_times)
         if self.return_times and next(self.uniforms) * self.slices < len(self.return_times):
             return False
-        heappush(self.return_times, at + self.return_delay.delay_seconds(next(self.uniforms)))
+        heappush(self.return_times, time + self.return_delay.delay_seconds(next(self.uniforms)))
         self.failures += 1
         return True
 
@@ -240,7 +244,7 @@ def return_delay_of(mean_seconds: float, a: float, c: float) -> ReturnDelay:
 
 
 def _mean_of_scale_one(a: float, c: float) -> float:
-    """Gamma(1 + 1/c) where a = 1, else the quantile function summed by Simpson's rule.
+    """The mean delay at scale 1: Gamma(1 + 1/c) where a = 1, else by Simpson's rule.
 
     mean = integral of x(u) du over 0 <= u < 1; u = 1 - v^4 flattens the logarithm at u = 1.
     """
@@ -250,7 +254,9 @@ def _mean_of_scale_one(a: float, c: float) -> float:
     total = 0.0
     for index in range(1, GRID):  # the integrand is 0 at v = 0
         v = index / (GRID - 1)
-        weight = 1.0 if index == GRID - 1 else (4.0 if index % 2 else 2.0)
+        weight = 4.0 if index % 2 else 2.0
+        if index == GRID - 1:
+            weight = 1.0
         total += weight * distribution.delay_seconds(min(1.0 - v**4, 1.0 - TAIL)) * 4.0 * v**3
     return total / (3.0 * (GRID - 1))
 
@@ -293,7 +299,10 @@ def summarize_learners(histories: Sequence[LearnerHistory], until_seconds: float
 
 
 def _up_at_least(histories: Sequence[LearnerHistory], until_seconds: float) -> tuple[float, ...]:
-    """A sweep over all interval endpoints. On ties, an end sorts before a start."""
+    """For each k from 0 to M, the fraction of time in which at least k learners step.
+
+    It sweeps over all interval endpoints. On ties, an end sorts before a start.
+    """
     begins = np.concatenate([np.array(history.intervals.begins) for history in histories])
     ends = np.concatenate([np.array(history.intervals.ends) for history in histories])
     edges = np.concatenate([ends, begins])

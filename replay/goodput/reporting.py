@@ -1,17 +1,10 @@
-"""The modes of `replay goodput`: each prints its tables and returns the fields of `--json`.
-
-`write_plot` plots the simulated table 1 as lines and the paper's figures as points. SVG and HTML
-output is self-contained and needs no library. PNG output imports matplotlib, from the optional
-extra `plots`.
-"""
+"""The modes of `replay goodput`: each prints its tables and returns the fields of `--json`."""
 
 from __future__ import annotations
 
-import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
-from html import escape
 from pathlib import Path
 
 from rich.console import Console
@@ -19,9 +12,7 @@ from rich.table import Table
 
 from decodiloco.config.availability import Availability
 from decodiloco.config.spot_trace import read_trace
-from decodiloco.errors import ConfigInvalid
 from decodiloco.process.progress import progress
-from replay.errors import Unwritable
 from replay.goodput import bandwidth, baselines, draws, scavenging
 from replay.goodput.baselines import BarrierOutcome
 from replay.goodput.experiments import (
@@ -34,17 +25,13 @@ from replay.goodput.experiments import (
     simulate_rounds,
     simulate_table,
 )
-from replay.goodput.paper import CHIPS, TABLE_1, TABLE_13, UTILISATIONS, PaperRow
+from replay.goodput.paper import CHIPS, TABLE_1, TABLE_13, UTILISATIONS
+from replay.goodput.plots import beside_paper, write_plot
 from replay.goodput.rounds import RoundsOutcome
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
-from streams.errors import os_errors_as
 
 CHECKPOINT_FAILURES = 20_000
 WIDTH = 110
-
-COLOURS = ("#b2182b", "#ef8a62", "#8073ac", "#5aae61", "#2166ac", "#01665e")
-PANEL_WIDTH, PANEL_HEIGHT, MARGIN = 420, 320, 48
-PANELS = ("goodput", "uptime")
 
 
 def report_table(
@@ -103,10 +90,10 @@ def report_bandwidth() -> dict[str, object]:
             setting = {"step_seconds": step_seconds, "sites": sites, "method": traffic.name}
             pairs = []
             for share, paper in zip(UTILISATIONS, published, strict=True):
-                ours = round(bandwidth.gigabits_needed(traffic, share, step_seconds, sites), 4)
-                figures = {"gigabits_per_second": ours, "paper": paper}
+                computed = round(bandwidth.gigabits_needed(traffic, share, step_seconds, sites), 4)
+                figures = {"gigabits_per_second": computed, "paper": paper}
                 rows.append({**setting, "utilisation": round(100 * share), **figures})
-                pairs.append(f"{ours:.3g} ({paper:g})")
+                pairs.append(f"{computed:.3g} ({paper:g})")
             table.add_row(f"{step_seconds:g} s, {sites} sites", traffic.name, *pairs)
     _print(table)
     return {"bandwidth": rows}
@@ -130,7 +117,8 @@ def report_checkpoints(seed: int) -> dict[str, object]:
 
 def report_scavenging(scenario: Scenario, trace: str) -> dict[str, object]:
     """Time to the token budget relative to the base cluster, and badput."""
-    settings, base = scenario.scavenging, float(scenario.cluster.learners)
+    settings = scenario.scavenging
+    base = float(scenario.cluster.learners)
     availability = load_availability(scenario, trace)
     budget_seconds = settings.budget_days * DAY_SECONDS
     outcomes = {
@@ -145,7 +133,8 @@ def report_scavenging(scenario: Scenario, trace: str) -> dict[str, object]:
     table = _table("time to the budget, base alone = 1", "", "time", "badput", "changes")
     rows = {}
     for name, outcome in outcomes.items():
-        time, badput = outcome.relative_time, 100 * (1 - outcome.shares["useful"])
+        time = outcome.relative_time
+        badput = 100 * (1 - outcome.shares["useful"])
         rows[name] = {"relative_time": time, "badput": badput, "changes": outcome.changes}
         table.add_row(name, f"{time:.4f}", f"{badput:.2f} %", str(outcome.changes))
     table.add_row("ideal: no overhead", f"{ideal:.4f}", "", "")
@@ -155,7 +144,8 @@ def report_scavenging(scenario: Scenario, trace: str) -> dict[str, object]:
 
 def load_availability(scenario: Scenario, trace: str) -> Availability:
     """The extra learners that `--scavenge` names."""
-    settings, base = scenario.scavenging, float(scenario.cluster.learners)
+    settings = scenario.scavenging
+    base = float(scenario.cluster.learners)
     period_seconds = settings.period_hours * 3600.0
     if trace == "work":
         return scavenging.extra_by_work(base, settings.extra, period_seconds)
@@ -206,7 +196,7 @@ def paper_table(cells: Sequence[Cell], metric: str, title: str) -> Table:
     """Table 1, with the paper's figures in parentheses."""
     table = _table(title, "", *(f"{chips / 1e6:g} M" for chips in CHIPS))
     for row in TABLE_1:
-        table.add_row(row.name, *_beside_paper(cells, row, metric))
+        table.add_row(row.name, *beside_paper(cells, row, metric))
     return table
 
 
@@ -260,155 +250,3 @@ def _table(title: str, *columns: str) -> Table:
     for index, column in enumerate(columns):
         table.add_column(column, justify="right" if index else "left")
     return table
-
-
-def write_plot(path: Path, cells: Sequence[Cell]) -> None:
-    """Writes PNG, SVG or HTML, depending on the suffix. An SVG shows only the first clock."""
-    clocks: dict[str, list[Cell]] = {}
-    for cell in cells:
-        clocks.setdefault(cell.clock, []).append(cell)
-    suffix = path.suffix.lower()
-    with os_errors_as(Unwritable, str(path)):
-        if suffix == ".png":
-            _png(path, clocks)
-        elif suffix == ".svg":
-            path.write_text(svg_of(next(iter(clocks.values()))), encoding="utf-8")
-        elif suffix in (".html", ".htm"):
-            path.write_text(html_of(clocks), encoding="utf-8")
-        else:
-            raise ConfigInvalid(f"--plot {path}: the name must end in .html, .svg or .png")
-
-
-def html_of(clocks: dict[str, list[Cell]]) -> str:
-    """A page with a picture and a table of numbers for each clock."""
-    parts = [
-        "<!doctype html><html lang='en'><meta charset='utf-8'><title>Goodput</title>",
-        "<style>body{font:14px sans-serif;margin:2em;max-width:60em}td,th{padding:2px 10px;"
-        "text-align:right}th:first-child,td:first-child{text-align:left}</style>",
-        "<h1>Goodput and uptime by number of chips</h1>",
-        "<p>Lines: simulated. Rings: table 1 of arXiv 2604.21428v1. Percent of all chip time.</p>",
-    ]
-    for clock, cells in clocks.items():
-        parts += [f"<h2>Failures by the {escape(clock)} clock</h2>", svg_of(cells)]
-        parts += [_html_table(cells, metric) for metric in PANELS]
-    return "\n".join([*parts, "</html>"]) + "\n"
-
-
-def svg_of(cells: Sequence[Cell]) -> str:
-    """Two panels, goodput and uptime, over chips on a logarithmic scale."""
-    width = 2 * (PANEL_WIDTH + MARGIN) + 170
-    height = PANEL_HEIGHT + 2 * MARGIN
-    lines = [
-        f"<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' "
-        f"viewBox='0 0 {width} {height}' font-family='sans-serif' font-size='12'>",
-        f"<rect width='{width}' height='{height}' fill='white'/>",
-    ]
-    for index, metric in enumerate(PANELS):
-        left = MARGIN + index * (PANEL_WIDTH + MARGIN)
-        lines += _axes(left, metric)
-        for row, colour in zip(TABLE_1, COLOURS, strict=True):
-            lines += _line(
-                left, row, colour, simulated_values(cells, row, metric), paper_values(row, metric)
-            )
-    legend = 2 * (PANEL_WIDTH + MARGIN) + 12
-    for index, (row, colour) in enumerate(zip(TABLE_1, COLOURS, strict=True)):
-        y = MARGIN + 20 + 20 * index
-        lines.append(f"<rect x='{legend}' y='{y - 6}' width='16' height='3' fill='{colour}'/>")
-        lines.append(f"<text x='{legend + 22}' y='{y}'>{escape(row.name)}</text>")
-    return "\n".join([*lines, "</svg>"])
-
-
-def _axes(left: float, metric: str) -> Iterator[str]:
-    top, bottom = MARGIN, MARGIN + PANEL_HEIGHT
-    yield f"<text x='{left}' y='{top - 14}' font-weight='bold'>{metric}, %</text>"
-    for percent in range(0, 101, 20):
-        y = round(_y(percent), 1)
-        yield f"<line x1='{left}' y1='{y}' x2='{left + PANEL_WIDTH}' y2='{y}' stroke='#ddd'/>"
-        yield f"<text x='{left - 6}' y='{y + 4}' text-anchor='end'>{percent}</text>"
-    for chips in CHIPS:
-        x = _x(left, chips)
-        yield f"<text x='{x}' y='{bottom + 18}' text-anchor='middle'>{chips / 1e6:g} M</text>"
-    middle = left + PANEL_WIDTH / 2
-    yield f"<text x='{middle}' y='{bottom + 38}' text-anchor='middle'>chips</text>"
-
-
-def _line(
-    left: float, row: PaperRow, colour: str, simulated: Sequence[float], published: Sequence[int]
-) -> Iterator[str]:
-    points = [(_x(left, chips), _y(value)) for chips, value in zip(CHIPS, simulated, strict=True)]
-    path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-    dashes = "" if row.elastic else " stroke-dasharray='5 3'"
-    yield f"<polyline points='{path}' fill='none' stroke='{colour}' stroke-width='2'{dashes}/>"
-    for chips, value in zip(CHIPS, published, strict=True):
-        x, y = _x(left, chips), _y(value)
-        yield f"<circle cx='{x:.1f}' cy='{y:.1f}' r='4' fill='none' stroke='{colour}'/>"
-
-
-def _html_table(cells: Sequence[Cell], metric: str) -> str:
-    headers = "".join(f"<th>{chips / 1e6:g} M</th>" for chips in CHIPS)
-    rows = [f"<tr><th>{metric}, ours (paper)</th>{headers}</tr>"]
-    for row in TABLE_1:
-        columns = "".join(f"<td>{text}</td>" for text in _beside_paper(cells, row, metric))
-        rows.append(f"<tr><td>{escape(row.name)}</td>{columns}</tr>")
-    return "<table>" + "\n".join(rows) + "</table>"
-
-
-def _png(path: Path, clocks: dict[str, list[Cell]]) -> None:
-    try:
-        from matplotlib.backends.backend_agg import FigureCanvasAgg
-        from matplotlib.figure import Figure
-    except ImportError:
-        raise ConfigInvalid(
-            f"--plot {path}: a PNG needs matplotlib, the extra `plots` "
-            "(pip install 'decodiloco[plots]'); .html and .svg work without it"
-        ) from None
-    figure = Figure(figsize=(12.5, 4.2 * len(clocks)), layout="constrained")
-    FigureCanvasAgg(figure)
-    axes = figure.subplots(len(clocks), len(PANELS), squeeze=False)
-    for line, (clock, cells) in zip(axes, clocks.items(), strict=True):
-        for axis, metric in zip(line, PANELS, strict=True):
-            for row, colour in zip(TABLE_1, COLOURS, strict=True):
-                style = "-" if row.elastic else "--"
-                simulated = simulated_values(cells, row, metric)
-                axis.plot(CHIPS, simulated, style, color=colour, label=row.name)
-                axis.plot(
-                    CHIPS, paper_values(row, metric), "o", mfc="none", color=colour, clip_on=False
-                )
-            axis.set_xscale("log")
-            axis.set_xticks(CHIPS, [f"{chips / 1e6:g} M" for chips in CHIPS])
-            axis.minorticks_off()
-            axis.set_ylim(0, 102)
-            axis.set_axisbelow(True)
-            axis.grid(axis="y", color="#dddddd")
-            axis.spines[["top", "right"]].set_visible(False)
-            axis.set_title(f"{metric}, %: failures by the {clock} clock", loc="left")
-    for axis in axes[-1]:
-        axis.set_xlabel("chips (lines: simulated; rings: the paper)")
-    handles, names = axes[0][0].get_legend_handles_labels()
-    figure.legend(handles, names, loc="outside right center", frameon=False)
-    figure.savefig(path, dpi=120, metadata={"Software": None})
-
-
-def simulated_values(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[float]:
-    """The simulated values to plot."""
-    by_cluster = {(cell.learners, cell.elastic, cell.chips): cell for cell in cells}
-    row_cells = [by_cluster[row.learners, row.elastic, chips] for chips in CHIPS]
-    return [cell.goodput if metric == "goodput" else cell.uptime for cell in row_cells]
-
-
-def paper_values(row: PaperRow, metric: str) -> Sequence[int]:
-    return row.goodput if metric == "goodput" else row.uptime
-
-
-def _beside_paper(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[str]:
-    pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
-    return [f"{value:.1f} ({published})" for value, published in pairs]
-
-
-def _x(left: float, chips: int) -> float:
-    share = math.log(chips / CHIPS[0]) / math.log(CHIPS[-1] / CHIPS[0])
-    return left + 20 + share * (PANEL_WIDTH - 40)
-
-
-def _y(percent: float) -> float:
-    return MARGIN + PANEL_HEIGHT * (1 - percent / 100)

@@ -10,10 +10,18 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
 
 from decodiloco.config.availability import Availability
 
 BUDGET_ROUNDING = 1e-12
+
+
+class _Arrival(NamedTuple):
+    """Extra learners that came together, and when they start training."""
+
+    ready_at: float
+    learners: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +57,17 @@ def simulate_decoupled(
     others. The newest learners are preempted first.
     """
     budget = base * budget_seconds
-    now = done = joining = 0.0
+    now = 0.0
+    done = 0.0
+    joining = 0.0
     changes = 0
-    present: list[tuple[float, float]] = []  # (ready at, learners), oldest first
+    present: list[_Arrival] = []  # oldest first
     for length, learners in availability.repeated_spans():
         extra = sum(count for _, count in present)
         if learners != extra:
             changes += 1
         if learners > extra:
-            present.append((now + join_seconds, learners - extra))
+            present.append(_Arrival(now + join_seconds, learners - extra))
         else:
             _remove_newest(present, extra - learners)
         end = now + length
@@ -86,13 +96,21 @@ def simulate_data_parallel(
     With extra learners, the wider all-reduce makes each step `extended_step` times as long.
     """
     budget = base * budget_seconds
-    now = done = resizing = slower = resize_left = extra = 0.0
+    now = 0.0
+    done = 0.0
+    resizing = 0.0  # learner seconds lost to resizes
+    slower = 0.0  # and to longer steps
+    resize_left = 0.0
+    extra = 0.0
     changes = 0
     while True:
-        done_before, changes_before = done, changes
+        done_before = done
+        changes_before = changes
         for length, learners in availability.spans:
             if learners != extra:
-                changes, resize_left, extra = changes + 1, resize_seconds, learners
+                changes += 1
+                resize_left = resize_seconds
+                extra = learners
             size = base + extra
             rate = size / (extended_step if extra else 1.0)
             stopped = min(resize_left, length)
@@ -118,16 +136,16 @@ def _outcome(
     return ScavengingOutcome(now / budget_seconds, shares, changes)
 
 
-def _remove_newest(present: list[tuple[float, float]], count: float) -> None:
+def _remove_newest(present: list[_Arrival], count: float) -> None:
     while count > 0.0 and present:
         ready_at, extra = present.pop()
         if extra > count:
-            present.append((ready_at, extra - count))
+            present.append(_Arrival(ready_at, extra - count))
         count -= extra
 
 
 def _split_where_ready(
-    begin: float, end: float, present: Sequence[tuple[float, float]]
+    begin: float, end: float, present: Sequence[_Arrival]
 ) -> Iterator[tuple[float, float]]:
     """Splits [begin, end) at the times when a new learner starts training."""
     cuts = sorted(ready_at for ready_at, _ in present if begin < ready_at < end)

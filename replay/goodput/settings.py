@@ -168,7 +168,8 @@ class Scenario(ConfigTable):
         """How long one fragment occupies a learner's connection, up and down."""
         if not self.has_line(learner):
             return 0.0, 0.0
-        line, elements = self.line, math.ceil(self.line.parameters / self.sync.fragments)
+        line = self.line
+        elements = math.ceil(self.line.parameters / self.sync.fragments)
         return (
             encoded_bytes(elements, line.delta) / (MBIT_BYTES * line.up_mbits),
             encoded_bytes(elements, line.fragment) / (MBIT_BYTES * line.down_mbits),

@@ -7,19 +7,11 @@ Any scale preserves each learner's goodput and share of active slices, the ratio
 recovery and reconfiguration time, and the ratio of transfer time to step time. At scale 1, a pause
 also costs as many rounds as on the big cluster. At scale b, a run has b times as many failures per
 step, and each pause lasts 1/b as many steps.
-
-`StepSchedule` says when a learner steps, with which share of its slices, and when its process
-restarts.
 """
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
-from typing import Literal
 
 from blake3 import blake3
 
@@ -34,8 +26,6 @@ from decodiloco.protocol.delta_checks import payload_bytes
 from decodiloco.protocol.state import Round
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.run.opening import Opening
-from replay.goodput.baselines import Timeline
-from replay.goodput.learner import LearnerHistory, SteppingIntervals
 from replay.goodput.settings import MBIT_BYTES, Scenario
 from streams.manifest import Manifest
 
@@ -43,8 +33,6 @@ MESSAGE_SHARE = 0.01  # message latency in steps: negligible as time, but it aff
 LEARNERS_MAX = 256
 
 HEADER_BYTES = 512  # approximate; only the size checks use it
-
-PAUSE_SECONDS_MIN = 1e-9  # a shorter gap between two intervals is a rounding error
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,9 +98,11 @@ class SyntheticCluster:
         return sorted(self.step_seconds)[(self.learners - 1) // 2]
 
     def with_outages(self, now: float, seconds: float) -> float:
-        """The duration of a transfer that begins now."""
-        ends = (end for begin, end in self.store_outages if begin <= now + seconds < end)
-        return next((end - now for end in ends), seconds)
+        """The duration of a transfer of `seconds` that begins now, stretched by a store outage."""
+        for begin, end in self.store_outages:
+            if begin <= now + seconds < end:
+                return end - now
+        return seconds
 
 
 def cluster_of(
@@ -128,9 +118,10 @@ def cluster_of(
     """
     _check_scenario(scenario)
     assert big_steps > 0.0
-    sync, count = scenario.sync, scenario.cluster.learners
+    sync = scenario.sync
+    count = scenario.cluster.learners
     return SyntheticCluster(
-        step_seconds=tuple(scenario.step_seconds(m) * big_steps for m in range(count)),
+        step_seconds=tuple(scenario.step_seconds(learner) * big_steps for learner in range(count)),
         upload_seconds=sync.upload_seconds * big_steps,
         fetch_seconds=sync.fetch_seconds * big_steps,
         merge_seconds=sync.merge_seconds * big_steps,
@@ -147,7 +138,9 @@ def lines_of(scenario: Scenario, parameters: int, big_steps: float) -> tuple[Syn
     line = scenario.line
     scale = MBIT_BYTES * parameters / (max(1.0, line.parameters) * big_steps)
     slow = filter(scenario.has_line, range(scenario.cluster.learners))
-    return tuple(SyntheticLine(m, scale * line.up_mbits, scale * line.down_mbits) for m in slow)
+    return tuple(
+        SyntheticLine(learner, scale * line.up_mbits, scale * line.down_mbits) for learner in slow
+    )
 
 
 def big_steps_for(scenario: Scenario, failures: float, steps: float) -> float:
@@ -231,7 +224,9 @@ class PlaceholderManifests:
 
     def delta(self, state: LearnerState, fragment: int, learner_step: int) -> Manifest:
         """A delta's manifest, with a realistic size."""
-        learner, incarnation, codec = state.learner, state.incarnation, state.settings.codecs.delta
+        learner = state.learner
+        incarnation = state.incarnation
+        codec = state.settings.codecs.delta
         payload = payload_bytes(self._opening.layout, fragment, codec)
         label = f"delta {learner} life {incarnation} f{fragment} step {learner_step}"
         return Manifest(bytes=payload + HEADER_BYTES, digest=self.digest(label), codec=codec)
@@ -248,7 +243,8 @@ class PlaceholderManifests:
         """The merge of all offers of a round, with a patch and its residual if the run has them."""
 
         def manifest(kind: str, codec: str) -> Manifest:
-            layout, fragment = self._opening.layout, round_.fragment
+            layout = self._opening.layout
+            fragment = round_.fragment
             size = 0 if kind == "report" else payload_bytes(layout, fragment, codec)
             label = f"{kind} f{fragment} version {round_.version} round {round_.number}"
             return Manifest(bytes=size + HEADER_BYTES, digest=self.digest(label), codec=codec)
@@ -264,88 +260,3 @@ class PlaceholderManifests:
             patch=None if codec == LOSSLESS else manifest("patch", codec),
             residual=None if codec == LOSSLESS else manifest("residual", RESIDUAL_CODEC),
         )
-
-
-@dataclass(frozen=True, slots=True)
-class Lifetime:
-    """The start and end of one incarnation.
-
-    `killed`: it loses all slices and exits silently. `preempted`: it gets a notice and leaves
-    cleanly. `never`: it stays until the run ends.
-    """
-
-    begins_seconds: float
-    ends_seconds: float
-    ends: Literal["killed", "preempted", "never"]
-
-
-class StepSchedule(Timeline):
-    """A learner's incarnations and stepping intervals. A paused step resumes after the pause."""
-
-    def __init__(self, intervals: SteppingIntervals, lifetimes: Sequence[Lifetime]) -> None:
-        super().__init__(intervals)
-        self.lifetimes = tuple(lifetimes)
-
-    def pauses(self, lifetime: Lifetime) -> Iterator[tuple[float, float]]:
-        """Begin and end of each reconfiguration within an incarnation."""
-        first = bisect_right(self._begins, lifetime.begins_seconds)
-        for index in range(max(1, first), bisect_left(self._begins, lifetime.ends_seconds)):
-            if self._begins[index] - self._ends[index - 1] > PAUSE_SECONDS_MIN:
-                yield self._ends[index - 1], self._begins[index]
-
-    def step_end(self, begin_seconds: float, length_seconds: float) -> float:
-        """The time at which a step completes; infinity if it never does."""
-        target = self.stepped_until(begin_seconds) + length_seconds
-        index = bisect_left(self._stepped, target - PAUSE_SECONDS_MIN) - 1
-        if index >= len(self._begins):
-            return math.inf
-        return max(begin_seconds, self._begins[index] + (target - self._stepped[index]))
-
-    def share_between(self, begin_seconds: float, end_seconds: float) -> float:
-        """The mean share of active slices over the stepping time in this range, 0 to 1."""
-        stepped = self.stepped_until(end_seconds) - self.stepped_until(begin_seconds)
-        worked = self.worked_until(end_seconds) - self.worked_until(begin_seconds)
-        return min(1.0, worked / stepped) if stepped > 0.0 else 1.0
-
-    def resumes_at(self, time_seconds: float) -> float:
-        """The first stepping time at or after `time_seconds`; infinity if there is none."""
-        index = bisect_right(self._begins, time_seconds) - 1
-        if index >= 0 and time_seconds < self._ends[index]:
-            return time_seconds
-        return self._begins[index + 1] if index + 1 < len(self._begins) else math.inf
-
-
-def uninterrupted() -> StepSchedule:
-    """A learner whose machines never fail."""
-    return StepSchedule(
-        SteppingIntervals([0.0], [math.inf], [1.0]), [Lifetime(0.0, math.inf, "never")]
-    )
-
-
-def with_failures(history: LearnerHistory) -> StepSchedule:
-    """A reconfiguration pauses an incarnation. An outage kills it, and a new one follows."""
-    begins, ends = history.intervals.begins, history.intervals.ends
-    lifetimes: list[Lifetime] = []
-    started_at = 0.0
-    for index in range(1, len(begins)):
-        first = bisect_left(history.outages, ends[index - 1] - PAUSE_SECONDS_MIN)
-        if first < len(history.outages) and history.outages[first] < begins[index]:
-            lifetimes.append(Lifetime(started_at, ends[index - 1], "killed"))
-            started_at = begins[index]
-    return StepSchedule(history.intervals, [*lifetimes, Lifetime(started_at, math.inf, "never")])
-
-
-def from_availability(availability: Availability, until_seconds: float) -> list[StepSchedule]:
-    """One schedule per extra learner. Each available span is one incarnation."""
-    return [
-        _from_spans(
-            list(takewhile(lambda span: span[0] < until_seconds, availability.presence(slot)))
-        )
-        for slot in range(availability.learners_max)
-    ]
-
-
-def _from_spans(spans: Sequence[tuple[float, float]]) -> StepSchedule:
-    intervals = SteppingIntervals([a for a, _ in spans], [b for _, b in spans], [1.0] * len(spans))
-    lifetimes = [Lifetime(a, b, "never" if math.isinf(b) else "preempted") for a, b in spans]
-    return StepSchedule(intervals, lifetimes)

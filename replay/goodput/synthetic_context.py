@@ -6,14 +6,11 @@ import heapq
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import NamedTuple
 
 from decodiloco.store.run.opening import Opening
-from replay.goodput.synthetic_cluster import (
-    PlaceholderManifests,
-    StepSchedule,
-    SyntheticCluster,
-    SyntheticLine,
-)
+from replay.goodput.step_schedule import StepSchedule
+from replay.goodput.synthetic_cluster import PlaceholderManifests, SyntheticCluster, SyntheticLine
 
 CALLBACKS_MAX = 5_000_000  # more than this indicates a livelock
 
@@ -22,18 +19,20 @@ class SyntheticContext:
     """The settings, clock and manifests that all processes share."""
 
     def __init__(self, opening: Opening, cluster: SyntheticCluster, seed: int) -> None:
-        self.opening, self.config, self.cluster = opening, opening.run, cluster
+        self.opening = opening
+        self.config = opening.run
+        self.cluster = cluster
         self.scheduler = Scheduler()
         self.manifests = PlaceholderManifests(opening, seed)
         self._seed = seed
 
     def is_missing(self, learner: str, fragment: int, version: int) -> bool:
+        """Whether a learner is among those drawn to make no offer for this version."""
         if not self.cluster.missing:
             return False
-        draw = Random(f"{self._seed} {fragment} {version}").sample
-        return learner in draw(
-            [f"l{n:02}" for n in range(self.cluster.learners)], self.cluster.missing
-        )
+        learners = [f"l{number:02}" for number in range(self.cluster.learners)]
+        random = Random(f"{self._seed} {fragment} {version}")
+        return learner in random.sample(learners, self.cluster.missing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +64,12 @@ class TransferQueue:
         return self._free_at - now, line_seconds
 
 
+class _Call(NamedTuple):
+    time: float
+    number: int  # orders calls for the same time
+    callback: Callable[[], None]
+
+
 class Scheduler:
     """A discrete-event scheduler. Callbacks for the same time run in the order they were added.
 
@@ -73,17 +78,17 @@ class Scheduler:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self._queue: list[tuple[float, int, Callable[[], None]]] = []
+        self._queue: list[_Call] = []
         self._count = 0
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         assert seconds >= 0.0, seconds
         self._count += 1
-        heapq.heappush(self._queue, (self.now + seconds, self._count, callback))
+        heapq.heappush(self._queue, _Call(self.now + seconds, self._count, callback))
 
     def run_until(self, end_seconds: float) -> None:
         """Runs every callback that is due by `end_seconds`, including those added meanwhile."""
-        while self._queue and self._queue[0][0] <= end_seconds:
+        while self._queue and self._queue[0].time <= end_seconds:
             assert self._count < CALLBACKS_MAX, "the simulation does not terminate"
             self.now, _, callback = heapq.heappop(self._queue)
             callback()

@@ -47,7 +47,7 @@ from decodiloco.learner.machine.state import (
     UploadCheckpoint,
 )
 from decodiloco.store.formats.codecs import LOSSLESS
-from replay.goodput.synthetic_cluster import Lifetime
+from replay.goodput.step_schedule import Lifetime
 from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext, TransferQueue
 from replay.goodput.synthetic_syncer import SyntheticSyncer
 from replay.tape.synthetic_marker import NAME
@@ -70,10 +70,15 @@ class SyntheticLearner:
         send: Callable[[LearnerMessage], None],
     ) -> None:
         self.state = state
-        self._context, self._plan, self._number, self._send = context, plan, number, send
-        self._schedule, self._scheduler = plan.schedule, context.scheduler
+        self._context = context
+        self._plan = plan
+        self._number = number
+        self._send = send
+        self._schedule = plan.schedule
+        self._scheduler = context.scheduler
         self.is_dead = False
-        self._round_seen_at = self._stepped_at = self._scheduler.now
+        self._round_seen_at = self._scheduler.now
+        self._stepped_at = self._scheduler.now
         self._resume_check_at = -math.inf
         self._on_disk: list[int] = []  # the version of each fragment, from which patches start
         self._clocks: dict[int, RunClock] = {}  # of the last fetch of each fragment
@@ -89,15 +94,17 @@ class SyntheticLearner:
 
     def receive(self, envelope: Envelope) -> None:
         """Folds one tape record and reacts to it."""
-        joined = self.state.incarnation
+        had_joined = self.state.incarnation
         if isinstance(envelope.event, RoundOpened):
             self._round_seen_at = self._scheduler.now
         self.state = machine.fold(self.state, envelope)
-        if self.state.incarnation and not joined:
+        if self.state.incarnation and not had_joined:
             self._stepped_at = self._scheduler.now
-            first = next(self._plan.draws) if self._number == 1 else 1.0
-            self._step(first * self._plan.step_seconds)
-        if self.state.left or (self.state.closed is not None and not self.state.incarnation):
+            # Learners begin at a random point of a step, so that they are not in lockstep.
+            step_fraction = next(self._plan.draws) if self._number == 1 else 1.0
+            self._step(step_fraction * self._plan.step_seconds)
+        is_too_late_to_join = self.state.closed is not None and not self.state.incarnation
+        if self.state.left or is_too_late_to_join:
             self.kill()
             return
         self._work_in_background()
@@ -115,13 +122,17 @@ class SyntheticLearner:
         self.is_dead = True
 
     def _join(self, versions: tuple[int, ...]) -> None:
+        """Loads the fetched versions and an optimizer state, and sends the join message."""
         if self.state.closed is not None:
             self.kill()
             return
         nonce = self._context.manifests.digest(f"{self.state.learner} life {self._number}")[:16]
         self._apply_local(ModelLoaded(versions, nonce))
-        self._on_disk, layout = list(versions), self._context.opening.layout
-        self._apply_local(Downloaded(version_bytes=4 * sum(t.elements for t in layout.tensors)))
+        self._on_disk = list(versions)
+        layout = self._context.opening.layout
+        self._apply_local(
+            Downloaded(version_bytes=4 * sum(tensor.elements for tensor in layout.tensors))
+        )
         record, moments = optimizer_moments(self.state)
         if record is not None and moments.place != "disk":
             self._apply_local(Downloaded(checkpoint_bytes=record.bytes))
@@ -142,7 +153,8 @@ class SyntheticLearner:
         """Runs the step-boundary commands and starts the next step."""
         if not self.state.is_active:
             return
-        now, run = self._scheduler.now, self._context.config
+        now = self._scheduler.now
+        run = self._context.config
         share = self._plan.batch_share * self._schedule.share_between(started_at, now)
         tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
         lr_fraction = float(self._context.cluster.has_constant_rate)
@@ -168,33 +180,36 @@ class SyntheticLearner:
         self._step(self._jittered(self._plan.step_seconds))
 
     def _attends(self, fragment: int) -> bool:
-        state, version = self.state, self.state.fragments[fragment].newest + 1
+        state = self.state
+        version = self.state.fragments[fragment].newest + 1
         return bool(state.closing) or not self._context.is_missing(state.learner, fragment, version)
 
     def _next_rounds(self) -> range:
-        state, run = self.state, self._context.config
-        mean_seconds, pace_seconds = state.step_seconds or 0.0, state.pace_seconds
+        """The rounds that are expected to open before the next step ends."""
+        state = self.state
+        run = self._context.config
+        mean_seconds = state.step_seconds or 0.0
+        pace_seconds = state.pace_seconds
         if not state.round:
             pace_seconds = mean_seconds * pace_steps(run.inner_steps, run.fragments)
         since_seconds = self._scheduler.now - self._round_seen_at
         return rounds_ahead(state.round, pace_seconds, since_seconds, mean_seconds, run.fragments)
 
     def _checkpoint(self, command: StoreCheckpoint) -> None:
+        """Captures a checkpoint: at once on a disk, or after an upload in the store."""
         state = self.state
         manifest = self._context.manifests.checkpoint(
             state.learner, state.incarnation, command.learner_step
         )
         self._apply_local(CheckpointCaptured(command.learner_step))
         residuals = tuple(residual.position for residual in to_store(state))
+        record = CheckpointRecord(
+            state.learner, command.learner_step, state.step, manifest, residuals
+        )
         if checkpoints.uses_disk(state):
-            record = CheckpointRecord(
-                state.learner, command.learner_step, state.step, manifest, residuals
-            )
             self._apply_later(0.0, CheckpointKept(record, state.tokens_trained))
             return
-        saved = CheckpointSaved(
-            CheckpointRecord(state.learner, command.learner_step, state.step, manifest, residuals)
-        )
+        saved = CheckpointSaved(record)
         self._apply_later(self._jittered(self._context.cluster.upload_seconds), saved)
 
     # Background work.
@@ -233,7 +248,9 @@ class SyntheticLearner:
         return True
 
     def _offer(self, command: SubmitDelta) -> None:
-        number, copy = command.round, command.copy
+        """Starts a delta's upload, which ends after its time on the connection."""
+        number = command.round
+        copy = command.copy
         self._apply_local(DeltaUploadStarted(number, copy))
         manifest = self._context.manifests.delta(self.state, copy.fragment, copy.learner_step)
         seconds, line_seconds = self._up.transfer(self._scheduler.now, manifest.bytes)
@@ -241,11 +258,13 @@ class SyntheticLearner:
         self._apply_later(seconds, DeltaUploaded(number, copy, manifest, seconds, line_seconds))
 
     def _fetch(self, command: FetchVersion) -> None:
+        """Starts a download: of the patches since the version on disk if possible, else whole."""
         self._apply_local(FetchStarted(command.fragment, command.version))
         self._clocks[command.fragment] = command.clock
         behind = command.version - self._on_disk[command.fragment]
         self._on_disk[command.fragment] = command.version
-        patch_bytes, version_bytes = 0, command.manifest.bytes
+        patch_bytes = 0
+        version_bytes = command.manifest.bytes
         kept = len(command.patches)
         if behind <= kept and self._context.config.codecs.fragment != LOSSLESS:
             patch_bytes = sum(patch.manifest.bytes for patch in command.patches[kept - behind :])
@@ -268,7 +287,11 @@ class SyntheticLearner:
         self.state = machine.fold(self.state, event)
 
     def _call_later(self, seconds: float, callback: Callable[[], None]) -> None:
-        self._scheduler.call_later(seconds, lambda: None if self.is_dead else callback())
+        def call_if_alive() -> None:
+            if not self.is_dead:
+                callback()
+
+        self._scheduler.call_later(seconds, call_if_alive)
 
     def _jittered(self, seconds: float) -> float:
         jitter = self._context.cluster.jitter
@@ -297,7 +320,9 @@ class LearnerSlot:
     def __init__(
         self, context: SyntheticContext, plan: LearnerPlan, syncer: SyntheticSyncer
     ) -> None:
-        self._context, self._plan, self._syncer = context, plan, syncer
+        self._context = context
+        self._plan = plan
+        self._syncer = syncer
         self._scheduler = context.scheduler
         self._incarnations = 0
         self._process: SyntheticLearner | None = None
@@ -313,6 +338,7 @@ class LearnerSlot:
             self._process.receive(envelope)
 
     def _start(self, lifetime: Lifetime) -> None:
+        """Starts an incarnation, and schedules its end and the records of its pauses."""
         state = self._catch_up()
         if state.closed is not None:
             return

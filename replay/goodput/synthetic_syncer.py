@@ -52,7 +52,8 @@ class SyntheticSyncer:
     def __init__(
         self, context: SyntheticContext, opened: RunOpened, publish: Callable[[Envelope], None]
     ) -> None:
-        self._context, self._publish = context, publish
+        self._context = context
+        self._publish = publish
         self._folded_at: dict[int, float] = {}
         self._merges_started: set[str] = set()
         self._alarms: set[float] = set()
@@ -79,7 +80,7 @@ class SyntheticSyncer:
         self.write(from_message(received, self._refuse))
 
     def record_fault(self, kind: str, learner: str) -> None:
-        """For `decodiloco up --faults`, which could not tell a pause from the other events."""
+        """Records a fault for `decodiloco up --faults`, which could not infer a pause otherwise."""
         if not self.state.closing:
             numbers = {"life": 1, "said": self.state.position, "seed": self.state.step}
             fault = HardshipInjected(speaker=SENDER, hardship=kind, target=learner, **numbers)
@@ -128,6 +129,7 @@ class SyntheticSyncer:
                     pass  # `declare_lost` handles DeclareLost, and snapshots are skipped
 
     def _is_due(self, since: int, after_seconds: float) -> bool:
+        """Whether `after_seconds` have passed since position `since`; if not, sets a timer."""
         now = self._context.scheduler.now
         time = self._folded_at.get(since, 0.0) + after_seconds
         if time - now <= TIME_TOLERANCE_SECONDS:
@@ -142,6 +144,7 @@ class SyntheticSyncer:
         self._run_commands()
 
     def _waited(self, command: TimedCommand) -> MeasuredWaits:
+        """The waits that a closing window records: for the quorum, and in all."""
         if not isinstance(command, CloseWindow):
             return MeasuredWaits()
         since = self._folded_at[command.since]

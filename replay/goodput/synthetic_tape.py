@@ -22,18 +22,20 @@ from replay.errors import Unwritable
 from replay.goodput import draws
 from replay.goodput.learner import simulate_learner
 from replay.goodput.settings import DAY_SECONDS, Scenario
-from replay.goodput.synthetic_cluster import (
+from replay.goodput.step_schedule import (
     StepSchedule,
+    from_availability,
+    uninterrupted,
+    with_failures,
+)
+from replay.goodput.synthetic_cluster import (
     SyntheticCluster,
     big_steps_for,
     check_run_fits,
     check_same_rounds,
     cluster_of,
-    from_availability,
     inner_steps_of,
     lines_of,
-    uninterrupted,
-    with_failures,
 )
 from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
 from replay.goodput.synthetic_learner import LearnerSlot
@@ -49,7 +51,7 @@ STORE_URL = "memory://synthetic"  # a placeholder: readers use the store next to
 ATTEMPTS_MAX = 7  # each attempt doubles the time limit
 EXTRA_DRAWS = 1 << 20  # offset that separates the random streams of extra learners
 DEFAULT_STEPS = 1000  # of each learner, without a config
-SLACK_STEPS = 200.0
+SPARE_STEPS = 200.0  # added to the time limit, for the start and the end of a short run
 
 
 def write_tape(
@@ -77,7 +79,7 @@ def write_tape(
         big_steps = big_steps_for(scenario, failures, steps)
     cluster = _scaled_cluster(scenario, big_steps, steps, availability)
     if scenario.line.parameters:
-        parameters = sum(each.numel() for each in build_gpt(run.model).parameters())
+        parameters = sum(parameter.numel() for parameter in build_gpt(run.model).parameters())
         cluster = replace(cluster, lines=lines_of(scenario, parameters, big_steps))
     written = asdict(write_synthetic(folder, run, cluster, seed))
     written["tape"] = str(written["tape"])
@@ -86,6 +88,7 @@ def write_tape(
 
 
 def _run_of(config: Path | None, scenario: Scenario) -> RunConfig:
+    """The run in the config, or by default a small one of DEFAULT_STEPS steps per learner."""
     if config is not None:
         # The files go into the tape's folder, so a config without a store will do.
         return load_config(config, ["here.store=memory://unused"]).run
@@ -121,6 +124,7 @@ def summary_lines(learners: int, summary: dict[str, object]) -> Iterator[str]:
 def _scaled_cluster(
     scenario: Scenario, big_steps: float, steps: float, availability: Availability | None
 ) -> SyntheticCluster:
+    """The scenario's cluster, with its failures or its availability scaled to this run."""
     if availability is None:
         return cluster_of(scenario, big_steps)
     base_seconds = steps * scenario.costs.step_seconds
@@ -173,6 +177,7 @@ def write_synthetic(
 def _summarize(
     tape: Path, run: RunConfig, cluster: SyntheticCluster, records: list[Envelope]
 ) -> WrittenRun:
+    """Counts a finished tape's events, and computes its goodput up to RunClosed."""
     for envelope in reversed(records):
         if isinstance(envelope.event, RunClosed):
             break
@@ -184,8 +189,8 @@ def _summarize(
     return WrittenRun(
         tape=tape,
         events=len(records),
-        merges=sum(isinstance(e.event, FragmentMerged) for e in records),
-        lives=sum(isinstance(e.event, LearnerJoined) for e in records),
+        merges=sum(isinstance(record.event, FragmentMerged) for record in records),
+        lives=sum(isinstance(record.event, LearnerJoined) for record in records),
         tokens=envelope.event.tokens,
         run_seconds=seconds,
         goodput=envelope.event.tokens / ideal_tokens,
@@ -202,7 +207,7 @@ def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) ->
     """
     check_run_fits(opening.run, cluster)
     steps = inner_steps_of(opening.run, cluster.learners)
-    seconds = (1.5 * steps + SLACK_STEPS) * max(cluster.step_seconds)
+    seconds = (1.5 * steps + SPARE_STEPS) * max(cluster.step_seconds)
     for _ in range(ATTEMPTS_MAX):
         plans = _learner_plans(cluster, opening.run.regions, seed, seconds)
         syncer = _play(SyntheticContext(opening, cluster, seed), plans, seconds)
@@ -220,6 +225,7 @@ def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) ->
 def _learner_plans(
     cluster: SyntheticCluster, regions: Sequence[str], seed: int, until_seconds: float
 ) -> Iterator[LearnerPlan]:
+    """The plans of the base learners, then of the extra ones, spread over the regions in turn."""
     region = cycle(regions)
     for number, step_seconds in enumerate(cluster.step_seconds):
         schedule = _schedule(cluster, seed, number, until_seconds)

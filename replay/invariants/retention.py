@@ -115,7 +115,7 @@ class HorizonKeepsNeededBlobs(Invariant):
     def _check_raised(
         self, ledger: Ledger, event: HorizonRaised, position: int, writer: str
     ) -> None:
-        """Checks that a new horizon is a later snapshot, is old enough, and keeps what is in use."""
+        """Checks that a new horizon is a later snapshot, old enough, and keeps what is in use."""
         manifest, step = self._snapshots.get(event.position, (None, 0))
         fault = f"the horizon {event.position} is not a stored snapshot"
         self.require(manifest == event.snapshot, fault, position)

@@ -1,8 +1,7 @@
-"""The data inside a report: the timeline, and the moments at which its slider stops.
+"""The dashboard as one HTML document, and the data that a report has inside it.
 
-Every position would not fit: the state digests alone take 32 bytes each.
-
-`render_page` joins the files of this folder into one HTML document that loads nothing else.
+Those are the timeline, and the moments at which its slider stops. Every position would not fit:
+the state digests alone take 32 bytes each.
 """
 
 from __future__ import annotations
@@ -22,7 +21,8 @@ from replay.page.moments import Plain
 from streams.json_text import to_json
 
 BUNDLE_BYTES = 134_000  # with the dashboard, under 200 kB
-STOPS_MIN, STOPS_MAX = 8, 256  # of merges, and as many of other events
+STOPS_MIN = 8  # of merges, and as many of other events
+STOPS_MAX = 256
 LEARNER_ROWS_MAX = 16_384  # more never fit, so they are not computed
 STORE_FAILURES_MAX = 3
 
@@ -59,22 +59,28 @@ async def make_bundle(
     wanted: Sequence[int] = (),
     report_progress: ReportProgress = ignore_progress,
 ) -> Bundle:
-    """Has both ends of the tape, the `wanted` positions, and as many merges and marks as fit."""
-    history, now = run.history, await run.now()
+    """Packs a report's data: both ends of the tape, the `wanted` positions, and what else fits.
+
+    The number of merges and marks is lowered until the bundle has at most BUNDLE_BYTES.
+    """
+    history = run.history
+    now = await run.now()
     count = LEARNER_ROWS_MAX // (2 * len(history.view.state.learners) + 1)
     count = max(STOPS_MIN, min(STOPS_MAX, count))
     fixed = [*wanted, 1, history.position]
-    merges = _spread([each.slowest for each in history.index.columns.complete], count)
-    marks = _spread([each.position for each in history.index.lanes.marks.values()], count)
+    merges = _spread([column.slowest for column in history.index.columns.complete], count)
+    marks = _spread([mark.position for mark in history.index.lanes.marks.values()], count)
     moments, rounds, note = await _read_stops(run, [*fixed, *merges, *marks], report_progress)
     moments[history.position] = now
     timeline = history.timeline() | {"comparison": comparison}
     data = {"timeline": timeline, "arguments": arguments, "notice": run.feed.notice}
     while True:
         positions = sorted({*fixed, *_spread(merges, count), *_spread(marks, count)})
-        kept = [moments[each] for each in positions]
-        steps = {each["step"]: rounds[each["step"]] for each in kept if each["step"] in rounds}
-        text = _pack({**data, "moments": kept, "rounds": steps, "at": next(iter(wanted), None)})
+        kept = [moments[position] for position in positions]
+        steps = (moment["step"] for moment in kept)
+        kept_rounds = {step: rounds[step] for step in steps if step in rounds}
+        first_shown = wanted[0] if wanted else None
+        text = _pack({**data, "moments": kept, "rounds": kept_rounds, "at": first_shown})
         if len(text) <= BUNDLE_BYTES or count == STOPS_MIN:
             return Bundle(text, len(kept), note)
         count = max(STOPS_MIN, 3 * count // 4)
@@ -95,7 +101,7 @@ async def _read_stops(
             if rounds[step]["note"] not in ("", NO_REPORT):
                 failures.append(rounds[step]["note"])
         report_progress(done, len(positions))
-    return moments, rounds, next(iter(failures), "")
+    return moments, rounds, failures[0] if failures else ""
 
 
 def _spread(positions: list[int], count: int) -> list[int]:
@@ -120,7 +126,8 @@ def render_page(bundle: str = "") -> str:
         f"default-src 'none'; script-src '{_hash(script)}'; style-src '{_hash(style)}'; "
         "img-src data:; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'"
     )
-    policy += "" if bundle else "; connect-src 'self'"
+    if not bundle:
+        policy += "; connect-src 'self'"
     page = Template(_read("page.html"))
     return page.substitute(policy=policy, style=style, script=script, bundle=bundle)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.monitor.rounds import RoundRecord
@@ -24,7 +24,15 @@ FRAGMENT_ROWS_MAX = 32
 RATE_COLUMNS = 6  # learners report tokens only with offers, so one column is too short for a rate
 BUILT_IN_MODEL = "Gpt"  # the name in the opening of a run that trains from scratch without a script
 
-ResultPoint = tuple[int, int, float, str, int]  # position, merge, value, its data, script's step
+
+class ResultPoint(NamedTuple):
+    """One value of an evaluation or a metric."""
+
+    position: int
+    step: int  # the merge that was evaluated
+    value: float
+    dataset: str  # the start of its digest; empty for a metric
+    global_step: int  # the script's
 
 
 @dataclass(slots=True)
@@ -69,7 +77,10 @@ class MergeColumn:
         return self.loss_sum / self.loss_count if self.loss_count else None
 
     def extend(self, later: MergeColumn) -> MergeColumn:
-        self.position, self.step, self.gauges = later.position, later.step, later.gauges
+        """Adds the merges of the next column to this one, and returns it."""
+        self.position = later.position
+        self.step = later.step
+        self.gauges = later.gauges
         self.trained = later.trained
         self.global_step = later.global_step
         self.rate = later.rate
@@ -77,7 +88,8 @@ class MergeColumn:
         self.loss_sum += later.loss_sum
         self.loss_count += later.loss_count
         if sum(later.seconds) > sum(self.seconds):
-            self.slowest, self.seconds = later.slowest, later.seconds
+            self.slowest = later.slowest
+            self.seconds = later.seconds
         for learner, count in later.merged.items():
             self.merged[learner] = self.merged.get(learner, 0) + count
         for learner, loss in later.losses.items():
@@ -101,17 +113,27 @@ class MergeColumns:
     def add(
         self, record: RoundRecord, view: RunView, learners: Container[str], seconds: float
     ) -> None:
-        """Takes a merged round, the view after it, the drawn learners, and the training time."""
+        """Adds a merged round, and halves the columns when there are too many.
+
+        It takes the view after the merge, the learners that are drawn, and the training time.
+        """
         column = _column_of(record, fragments_per_row(len(view.state.fragments)), learners)
         column.trained = seconds, view.state.tokens
         column.global_step = view.global_step
         column.rate = _learning_rate(view.state)
-        column = self.partial = self.partial.extend(column) if self.partial else column
+        if self.partial:
+            column = self.partial.extend(column)
+        self.partial = column
         if column.merges < self.merges_each:
             return
         status = recorded_status(view)
-        shares, size = (status["goodput"], status["share_merged"]), status["disk"]["store_bytes"]
-        column.gauges = Gauges(view.time_seconds, status["tokens"], *shares, float(size))
+        column.gauges = Gauges(
+            time_seconds=view.time_seconds,
+            tokens=status["tokens"],
+            goodput=status["goodput"],
+            share_merged=status["share_merged"],
+            store_bytes=float(status["disk"]["store_bytes"]),
+        )
         self.complete.append(column)
         self.partial = None
         if len(self.complete) == COLUMNS_MAX:
@@ -124,7 +146,8 @@ class MergeColumns:
         back = max(1, RATE_COLUMNS // self.merges_each)
         rates: list[float | None] = []
         for index, column in enumerate(self.complete):
-            then, now = self.complete[max(0, index - back)].gauges, column.gauges
+            then = self.complete[max(0, index - back)].gauges
+            now = column.gauges
             seconds = now.time_seconds - then.time_seconds
             rates.append((now.tokens - then.tokens) / seconds if seconds > 0 else None)
         return rates
@@ -140,21 +163,26 @@ class EvaluationCurve:
     stride: int = 1
 
     def add(self, position: int, event: EvaluationReported | MetricReported) -> None:
-        """Several learners may report one merge: the last report counts, unless it is late."""
+        """Adds a result. Of several reports of one merge the last counts, unless it is late."""
         self.name = sanitize(event.name)
         if isinstance(event, EvaluationReported):
-            value, dataset = event.loss, event.dataset_digest.hex()[:8]
+            value = event.loss
+            dataset = event.dataset_digest.hex()[:8]
         else:
-            value, dataset = event.value, ""
-        point = position, event.step, value, dataset, event.global_step
-        if self.points and point[3] == self.points[-1][3] and event.step <= self.points[-1][1]:
-            if event.step == self.points[-1][1]:
+            value = event.value
+            dataset = ""
+        point = ResultPoint(position, event.step, value, dataset, event.global_step)
+        if self.points and dataset == self.points[-1].dataset:
+            newest_step = self.points[-1].step
+            if event.step == newest_step:
                 self.points[-1] = point
-            return
-        if (self.count - 1) % self.stride:
+            if event.step <= newest_step:
+                return
+        if (self.count - 1) % self.stride:  # the last point was there only as the newest
             self.points.pop()
         if len(self.points) == COLUMNS_MAX:
-            self.points, self.stride = self.points[::2], 2 * self.stride
+            self.points = self.points[::2]
+            self.stride *= 2
         self.points.append(point)
         self.count += 1
 
@@ -163,15 +191,18 @@ class EvaluationCurve:
 
 
 def _learning_rate(state: RunState) -> float | None:
-    """That of the script that has come furthest, or of the built-in trainer. Others do not tell."""
+    """The current learning rate of the built-in trainer, or of the script that is furthest.
+
+    None for any other loop, which does not report it.
+    """
     run = state.config
     has_built_in_model = run.model.source or state.opening.model_name == BUILT_IN_MODEL
     if has_built_in_model and not run.is_scripted:
         return learning_rate(run, state.step, state.tokens)
-    works = [each.work for each in state.learners.values() if each.work]
+    works = [learner.work for learner in state.learners.values() if learner.work]
     # A learner's first steps have no rate, since its scheduler is not placed yet.
-    placed = [each for each in works if each.rate or each.section]
-    work = max(placed, key=lambda each: (each.step, each.section), default=None)
+    placed = [work for work in works if work.rate or work.section]
+    work = max(placed, key=lambda work: (work.step, work.section), default=None)
     if work is None or not run.training.script_lr:
         return None
     # Before rules 7, the tape has only the range of rates in each fortieth of the run.
@@ -184,19 +215,21 @@ def fragments_per_row(fragments: int) -> int:
 
 
 def _column_of(record: RoundRecord, per_row: int, learners: Container[str]) -> MergeColumn:
+    """The column of a single merged round. Only `learners` get entries of their own."""
     assert record.merged is not None
-    position, merge = record.merged.position, record.merged.event
-    offers = [each for each in record.offers if each.event.learner in learners]
-    deltas = (each.event for each in record.offers if isinstance(each.event, DeltaOffered))
-    finite = [each for each in deltas if math.isfinite(each.loss)]
+    position = record.merged.position
+    merge = record.merged.event
+    offers = [offer for offer in record.offers if offer.event.learner in learners]
+    deltas = (offer.event for offer in record.offers if isinstance(offer.event, DeltaOffered))
+    finite = [delta for delta in deltas if math.isfinite(delta.loss)]
     return MergeColumn(
         position=position,
         step=merge.step,
         slowest=position,
         seconds=(record.quorum_seconds or 0.0, record.grace_seconds or 0.0, merge.merge_seconds),
-        merged={each.event.learner: 1 for each in offers if each.fate == "merged"},
-        losses={each.learner: each.loss for each in finite if each.learner in learners},
-        loss_sum=sum((each.loss for each in finite), 0.0),
+        merged={offer.event.learner: 1 for offer in offers if offer.fate == "merged"},
+        losses={delta.learner: delta.loss for delta in finite if delta.learner in learners},
+        loss_sum=sum((delta.loss for delta in finite), 0.0),
         loss_count=len(finite),
         fragments={record.fragment // per_row: len(merge.contributions)},
     )

@@ -14,7 +14,7 @@ from replay.tape.source import TapeSource, find_source
 
 
 def finished_status(place: str, store_endpoint: str | None = None) -> StatusReport | None:
-    """None if the run is not closed: that its server is stopped is then the news."""
+    """The status from the tape. None if the run is not closed: its stopped server is the news."""
     folded = _fold(find_source(place, None, store_endpoint))
     view = folded.view
     fork = ForkSource(shell_arguments(place, None, store_endpoint), folded.kept.ranges())
@@ -22,13 +22,15 @@ def finished_status(place: str, store_endpoint: str | None = None) -> StatusRepo
 
 
 def _fold(source: TapeSource) -> FoldedTape:
+    """Folds the tape to its end, from the saved status if there is one, and saves the result."""
     with closing(source.open_reader()) as reader:
         first = next(reader.read(0), None)
         opened = opening_event(first, source)
         assert first is not None
         with closing(source.open_store(opened)) as store:
             opening = read_opening(store, opened)
-        snapshot = StatusSnapshot(source.path and source.path.parent, opening, first, print_note)
+        folder = source.path.parent if source.path else None
+        snapshot = StatusSnapshot(folder, opening, first, print_note)
         folded = snapshot.resume_from(lambda position: next(reader.read(position - 1), None))
         for envelope in reader.read(folded.position):
             folded.apply(envelope)

@@ -1,23 +1,14 @@
-"""A tape with its history and its store: answers what a run was like at any position.
-
-`IndexFile` is the index of a long tape as a `CacheFile` beside it.
-
-A `Feed` is where the dashboard gets its events; `RecordedFeed` is that of a recorded tape.
-"""
+"""A tape with its history and its store: answers what a run was like at any position."""
 
 from __future__ import annotations
 
 import asyncio
 import shlex
-import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
-from itertools import islice
 from pathlib import Path
-from typing import Protocol
 
-from decodiloco.connect.archive import ArchiveReader
 from decodiloco.connect.cache_file import (
     CacheFile,
     decode_saved,
@@ -26,20 +17,18 @@ from decodiloco.connect.cache_file import (
 )
 from decodiloco.errors import BlobMissing
 from decodiloco.monitor.rounds import RoundFold
-from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.process.daemon_executor import DaemonExecutor
 from decodiloco.process.progress import Notify, ReportProgress, ignore_progress, progress
 from decodiloco.store.blobs import BlobStore, hide_credentials
 from decodiloco.store.run.opening import Opening
 from replay.errors import NotReached, PlaceSilent
+from replay.page.feed import Feed, open_feed
 from replay.page.history import SPACING_EVENTS, RunHistory, SavedHistory
 from replay.page.moments import Plain, plain_moment, plain_round, recorded_status
 from replay.page.script_command import shown_command
 from replay.state.rebuild import opening_event, read_opening
 from replay.tables.norms import read_norms
-from replay.tape.file import UNSEALED
-from replay.tape.growing_reader import GrowingFileReader
 from replay.tape.source import TAPE_NAME, TapeSource
 from replay.times import PAGE_PROBE_SECONDS
 from streams.address import strip_credentials
@@ -47,17 +36,14 @@ from streams.envelope import Envelope
 from streams.errors import Failure
 from streams.sanitize import sanitize
 
-PAGE_ARCHIVE_SECONDS = 30.0  # for new segments of a watched archive; then: it is listed again
 BATCH_EVENTS = 2000
 NO_REPORT = "No norms: the store does not have this merge's report; retention deletes old ones."
 
 UNSAVED_EVENTS_MAX = 10_000  # fewer are folded in under a second
 
-ARCHIVED = "this is the archive of an open run, which may be ahead of it or stopped"
-
 
 class IndexedRun:
-    """A moment is folded from the keyframe before it, a round from its first event."""
+    """Folds a moment from the keyframe before it, and a round from its first event."""
 
     def __init__(self, feed: Feed, store: BlobStore, history: RunHistory) -> None:
         self.feed = feed
@@ -85,7 +71,8 @@ class IndexedRun:
         """What the tape knew after this position. Raises NotReached."""
         history = self.history
         _check_reached("position", position, history.position)
-        view, self._last_view = self._last_view, None
+        view = self._last_view
+        self._last_view = None
         if view is None or not 0 <= position - view.state.position <= SPACING_EVENTS:
             view = history.index.keyframes.nearest(history.view.state.opening, position)
         async for batch in self._batches(view.state.position, position):
@@ -96,7 +83,8 @@ class IndexedRun:
 
     def round_positions(self, step: int) -> tuple[int, int]:
         """The first event and the merge of the round that made this step. Raises NotReached."""
-        rounds, before = self.history.index.rounds, self.history.view.state.opening.step
+        rounds = self.history.index.rounds
+        before = self.history.view.state.opening.step
         if before and step <= before:
             raise NotReached(f"merge {step} is not on this tape, which forks at merge {before}")
         _check_reached("merge", step, before + len(rounds))
@@ -104,13 +92,16 @@ class IndexedRun:
 
     async def round(self, step: int, with_norms: bool = True) -> Plain:
         """The round that made this step. If the store fails, it has a note instead of norms."""
-        (first, last), fold = self.round_positions(step), RoundFold()
+        first, last = self.round_positions(step)
+        fold = RoundFold()
         async for batch in self._batches(first - 1, last):
-            *_, record = map(fold.apply, batch)
+            for envelope in batch:
+                record = fold.apply(envelope)  # the last event is the round's merge
         assert record is not None and record.merged is not None
         if not with_norms:
             return plain_round(record, {}, "No norms: the store failed.")
-        run, merge = self.history.view.state.run, record.merged.event
+        run = self.history.view.state.run
+        merge = record.merged.event
         reading = asyncio.wrap_future(self._threads.submit(read_norms, self._store, run, merge))
         try:
             return plain_round(record, await asyncio.wait_for(reading, PAGE_PROBE_SECONDS), "")
@@ -131,7 +122,7 @@ class IndexedRun:
 async def open_indexed_run(
     source: TapeSource, index: IndexFile, known: RunHistory | None = None
 ) -> AsyncIterator[IndexedRun]:
-    """Continues the `known` or the saved history if it is that of this tape; saves it on exit."""
+    """Opens a run with the `known` or the saved history if that fits the tape; saves on exit."""
     async with open_feed(source) as feed, AsyncExitStack() as stack:
         first = await feed.read(0, min(1, await feed.last()))
         opened = opening_event(first[0] if first else None, source)
@@ -158,7 +149,7 @@ async def read_history(source: TapeSource, note: Notify) -> RunHistory:
     async with open_indexed_run(source, IndexFile(source, note)) as run:
         with progress(f"indexing {source.run}") as report_progress:
             await run.catch_up(report_progress)
-        note(run.feed.notice and f"run {source.run}: {run.feed.notice}")
+        note(f"run {source.run}: {run.feed.notice}" if run.feed.notice else "")
         return run.history
 
 
@@ -171,13 +162,15 @@ def shell_arguments(place: str, store: str | None, endpoint: str | None) -> str:
     words = [strip_credentials(place) if "://" in place else place]
     if place.startswith("-"):
         words = [f"./{place}"]
-    words += ["--store", hide_credentials(store)] if store else []
-    words += ["--store-endpoint", strip_credentials(endpoint)] if endpoint else []
+    if store:
+        words += ["--store", hide_credentials(store)]
+    if endpoint:
+        words += ["--store-endpoint", strip_credentials(endpoint)]
     return sanitize(shlex.join(words))
 
 
 async def _is_prefix(history: RunHistory, feed: Feed) -> bool:
-    """The digest of a record covers all records before it."""
+    """Whether a history is of the start of this tape: a record's digest covers all before it."""
     if not 0 < history.position <= await feed.last():
         return False
     (record,) = await feed.read(history.position - 1, history.position)
@@ -190,7 +183,7 @@ def _check_reached(what: str, wanted: int, last: int) -> None:
 
 
 class IndexFile:
-    """A run that is named by an address has no folder, and so no file."""
+    """A long tape's history, saved beside it. A run that is named by an address has no file."""
 
     def __init__(self, source: TapeSource, note: Notify) -> None:
         beside = source.stores.beside
@@ -219,73 +212,3 @@ class IndexFile:
 def decode_index(opening: Opening, payload: bytes) -> RunHistory:
     """Raises Unreadable."""
     return RunHistory(opening, decode_saved(payload, SavedHistory))
-
-
-class Feed(Protocol):
-    """A tape that may grow. `notice` is what the user should know about it."""
-
-    notice: str
-
-    async def last(self) -> int:
-        """The newest position now. Raises TransientError when the feed has to be opened again."""
-        ...
-
-    async def read(self, after: int, last: int) -> list[Envelope]:
-        """The records at positions `after + 1` to `last`, which must exist."""
-        ...
-
-    async def status(self, view: RunView) -> StatusReport:
-        """The status now, given the view at the tape's end."""
-        ...
-
-
-class RecordedFeed:
-    """A `Feed` of a tape file or an archive."""
-
-    def __init__(self, reader: GrowingFileReader | ArchiveReader) -> None:
-        self.notice = ""
-        self._reader = reader
-        self._lock = asyncio.Lock()  # a reader serves one thread at a time
-        self._listed_seconds = time.monotonic()
-
-    async def last(self) -> int:
-        async with self._lock:
-            return await asyncio.to_thread(self._refresh)
-
-    async def read(self, after: int, last: int) -> list[Envelope]:
-        async with self._lock:
-            return await asyncio.to_thread(list, islice(self._reader.read(after), last - after))
-
-    async def status(self, view: RunView) -> StatusReport:
-        if isinstance(self._reader, ArchiveReader):
-            self.notice = "" if view.state.closed else ARCHIVED
-        return recorded_status(view)
-
-    def _refresh(self) -> int:
-        if isinstance(self._reader, GrowingFileReader):
-            self._reader.refresh()
-            self.notice = "" if self._reader.is_sealed else UNSEALED
-        elif time.monotonic() - self._listed_seconds >= PAGE_ARCHIVE_SECONDS:
-            self._reader.refresh()
-            self._listed_seconds = time.monotonic()
-        return self._reader.last
-
-
-@asynccontextmanager
-async def open_feed(source: TapeSource) -> AsyncIterator[Feed]:
-    """The feed of a live run, a tape file or an archive."""
-    if source.url is not None:
-        from replay.page.live_feed import open_live_feed  # loads the NATS client
-
-        async with open_live_feed(source) as feed:
-            yield feed
-    else:
-        reader = (
-            GrowingFileReader(source.path)
-            if source.path
-            else ArchiveReader(source.open_archive(), source.run)
-        )
-        try:
-            yield RecordedFeed(reader)
-        finally:
-            await asyncio.to_thread(reader.close)

@@ -38,18 +38,19 @@ class LiveFeed:
         return await self._tape.last()
 
     async def read(self, after: int, last: int) -> list[Envelope]:
+        """The records at positions `after + 1` to `last`, from the cache as far as it has them."""
         records: list[Envelope] = []
         while after < last and after + 1 in self._cache:
             after += 1
             records.append(self._cache[after])
         await self._reader.read_range(after, last, records.append)
-        self._cache.update((each.position, each) for each in records)
+        self._cache.update((record.position, record) for record in records)
         while len(self._cache) > CACHED_EVENTS_MAX:
             self._cache.popitem(last=False)
         return records
 
     async def status(self, view: RunView) -> StatusReport:
-        """The first call waits until everybody had time for a heartbeat, and for the probes."""
+        """The status now. The first call waits for the probes, and for everybody's heartbeat."""
         if self._probing is None:
             self._probes = await self._reader.probe()
             self._probing = asyncio.create_task(self._probe_again())
@@ -72,7 +73,7 @@ class LiveFeed:
 
 @asynccontextmanager
 async def open_live_feed(source: TapeSource) -> AsyncIterator[LiveFeed]:
-    """Raises ServerUnreachable, PermissionDenied or StreamMissing."""
+    """Connects to a live run. Raises ServerUnreachable, PermissionDenied or StreamMissing."""
     assert source.address is not None
     store = source.stores.requested or source.stores.configured
     # Without `recorded_folder`, an outage does not advise `replay show`: the file is read anyway.

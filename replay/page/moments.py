@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from decodiloco.health.merged_share import SHARE_KEYS
 from decodiloco.health.token_rate import whole_percent
-from decodiloco.monitor.rounds import RoundRecord
+from decodiloco.monitor.rounds import OfferRecord, RoundRecord
 from decodiloco.monitor.status.report import StatusReport, shown_step, status_report
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.protocol.snapshot import state_digest
@@ -29,6 +29,7 @@ _STATUS_KEYS = (
 )
 _SETTINGS_KEYS = ("inner_steps", "delta_codec", "fragment_codec")
 _INCIDENT_KEYS = ("clean_step", "problem", "text", "skip_data_until")
+_PROBLEM_KEYS = ("kind", "severity", "text", "advice")
 _LEARNER_KEYS = ("learner", "state", "incarnation", "tokens", "loss", "lag_versions")
 
 
@@ -37,10 +38,12 @@ def recorded_status(view: RunView) -> StatusReport:
     learner that the tape has as live count as heard.
     """
     state = view.state
-    heard = [Heartbeat("learner", each.id, _recorded_rate(each)) for each in state.live_learners]
+    heard = [
+        Heartbeat("learner", learner.id, _recorded_rate(learner)) for learner in state.live_learners
+    ]
     if state.leader:
         heard.append(Heartbeat("syncer", state.leader, {"leading": 1}))
-    heartbeats = {f"{each.role}/{each.sender}": each for each in heard}
+    heartbeats = {f"{heartbeat.role}/{heartbeat.sender}": heartbeat for heartbeat in heard}
     return {**status_report(view, heartbeats, view.time_seconds), "tokens_per_second": None}
 
 
@@ -50,24 +53,28 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
         **{key: rounded(status[key]) for key in _STATUS_KEYS},
         "percent": None if status["progress"] is None else whole_percent(status["progress"]),
         "settings": [status["settings"][key] for key in _SETTINGS_KEYS],
-        "incidents": [{key: each[key] for key in _INCIDENT_KEYS} for each in status["incidents"]],
+        "incidents": [_only(incident, _INCIDENT_KEYS) for incident in status["incidents"]],
         "time": round(view.time_seconds, 1),
         "digest": state_digest(view.state).hex(),
-        "problems": [
-            {key: each[key] for key in ("kind", "severity", "text", "advice")}
-            for each in status["problems"]
-        ],
-        "learners": [
-            {
-                **{key: rounded(each[key]) for key in _LEARNER_KEYS},
-                **{key: rounded(each[key], 3) for key in SHARE_KEYS if each[key] is not None},
-                "share_merged": _rounded_down(each["share_merged"]),
-                "step": shown_step(each),
-                "why": _why(view, each),
-                "traffic": each["traffic"] and _plain_traffic(each["traffic"]),
-            }
-            for each in status["learners"]
-        ],
+        "problems": [_only(problem, _PROBLEM_KEYS) for problem in status["problems"]],
+        "learners": [_plain_learner(view, learner) for learner in status["learners"]],
+    }
+
+
+def _only(fields: Mapping[str, Any], keys: tuple[str, ...]) -> Plain:
+    return {key: fields[key] for key in keys}
+
+
+def _plain_learner(view: RunView, learner: StatusReport) -> Plain:
+    """A learner's row of the dashboard, from its entry in the status."""
+    traffic = learner["traffic"]
+    return {
+        **{key: rounded(learner[key]) for key in _LEARNER_KEYS},
+        **{key: rounded(learner[key], 3) for key in SHARE_KEYS if learner[key] is not None},
+        "share_merged": _rounded_down(learner["share_merged"]),
+        "step": shown_step(learner),
+        "why": _why(view, learner),
+        "traffic": _plain_traffic(traffic) if traffic else traffic,
     }
 
 
@@ -75,7 +82,7 @@ def plain_model(opening: Opening) -> Plain:
     """The model's name, which is empty in older runs, and the number of trained parameters."""
     return {
         "name": sanitize(opening.run.model.source or opening.model_name),
-        "parameters": sum(each.elements for each in opening.layout.tensors),
+        "parameters": sum(tensor.elements for tensor in opening.layout.tensors),
         "is_adapter": bool(opening.adapter),
         "unit": opening.run.work_unit,
     }
@@ -84,31 +91,36 @@ def plain_model(opening: Opening) -> Plain:
 def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note: str) -> Plain:
     """A merged round. `note` says why `norms` is empty, if it is."""
     assert record.merged is not None
-    merge, weights = record.merged.event, record.weights()
+    merge = record.merged.event
+    weights = record.weights()
     seconds = record.quorum_seconds, record.grace_seconds, merge.merge_seconds
+    offers = sorted(record.offers, key=lambda offer: (offer.fate == "merged", offer.event.learner))
     return {
         "round": record.round,
         "fragment": record.fragment,
         "version": record.version,
-        "seconds": [rounded(each, 3) for each in seconds],
-        "closed_for": [sanitize(each.closed.event.reason) for each in record.attempts],
+        "seconds": [rounded(phase, 3) for phase in seconds],
+        "closed_for": [sanitize(attempt.closed.event.reason) for attempt in record.attempts],
         "norm": rounded(merge.outer_gradient_norm, 3),
         "note": sanitize(note),
         "offers": [
-            {
-                "learner": offer.event.learner,
-                "fate": offer.fate,
-                "reason": sanitize(offer.reason),
-                "doubted": offer.doubted,
-                "clipped": norm.clipped_tensors if (norm := norms.get(offer.position)) else 0,
-                "tokens": offer.event.tokens,
-                "weight": rounded(weights.get(offer.position), 3),
-                "norm": rounded(norm.norm, 3) if norm else None,
-            }
-            for offer in sorted(
-                record.offers, key=lambda each: (each.fate == "merged", each.event.learner)
-            )
+            _plain_offer(offer, weights.get(offer.position), norms.get(offer.position))
+            for offer in offers
         ],
+    }
+
+
+def _plain_offer(offer: OfferRecord, weight: float | None, norm: ContributionNorm | None) -> Plain:
+    """An offer's row in the table of a round."""
+    return {
+        "learner": offer.event.learner,
+        "fate": offer.fate,
+        "reason": sanitize(offer.reason),
+        "doubted": offer.doubted,
+        "clipped": norm.clipped_tensors if norm else 0,
+        "tokens": offer.event.tokens,
+        "weight": rounded(weight, 3),
+        "norm": rounded(norm.norm, 3) if norm else None,
     }
 
 
@@ -118,7 +130,7 @@ def rounded(value: Any, digits: int = 4) -> Any:
 
 
 def _rounded_down(fraction: float | None) -> float | None:
-    """As in the summary, where only all is 100 %."""
+    """A fraction with three decimals, rounded down so that only all shows as 100 %."""
     return None if fraction is None else math.floor(1000 * fraction) / 1000
 
 
@@ -129,8 +141,8 @@ def _recorded_rate(learner: Learner) -> Plain:
 
 
 def _plain_traffic(traffic: StatusReport) -> Plain:
-    """Only the digits that are shown: the others would cost a report many of its moments."""
-    return {key: value and rounded(float(value), 3) for key, value in traffic.items()}
+    """The traffic with only the digits that are shown, which leaves a report more moments."""
+    return {key: rounded(float(value), 3) if value else value for key, value in traffic.items()}
 
 
 def _why(view: RunView, learner: StatusReport) -> str:

@@ -27,7 +27,7 @@ _KNOWN_KEYS = re.compile(r"\b(?:hf_|sk-|ghp_|github_pat_|AKIA)[\w-]{16,}")
 
 
 def shown_command(source: TapeSource) -> str:
-    """Empty unless the run was named by the folder of an `up` that started a script."""
+    """The script's command without secrets; empty unless `up` started one in the run's folder."""
     in_folder = source.path or source.stores.beside
     if in_folder is not None:
         with suppress(OSError):

@@ -35,7 +35,7 @@ from streams.sanitize import sanitize
 PAGE_ANSWER_SECONDS = 10.0  # for tape or store, for a browser's request; then: it gets an error
 PAGE_CLOSE_SECONDS = 1.0  # for open requests, when the dashboard stops; then: they are cancelled
 READERS_MAX = 128
-REST_PER_WORK = 4
+REST_PER_WORK = 4  # seconds of rest for each of work, while requests queue up
 HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "frame-ancestors 'none'",  # the rest of the policy is in the HTML
@@ -57,6 +57,7 @@ class RequestQueue:
         self._waiting = 0
 
     async def answer(self, compute: Callable[[int], Awaitable[Plain]], key: int) -> web.Response:
+        """Waits for its turn, and responds with `compute(key)` as JSON, or with 503 if too late."""
         if self._waiting >= READERS_MAX:
             raise web.HTTPServiceUnavailable(text="too many requests are waiting; try again")
         self._waiting += 1
@@ -81,12 +82,17 @@ class PageRoutes:
         self._watcher = watcher
         self._token = token
         self._page = render_page()
-        self._moments, self._rounds = RequestQueue(), RequestQueue()
-        self._timeline = "", b""  # its version, and its compressed JSON
+        self._moments = RequestQueue()
+        self._rounds = RequestQueue()
+        self._timeline_version = ""
+        self._timeline_gzip = b""
 
     @web.middleware
     async def guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Without a token, checks the Host header: any site can point its name at 127.0.0.1."""
+        """Refuses a request without the token, and turns a Failure into 404 or 503.
+
+        If there is no token, it checks the Host header: any site can point its name at 127.0.0.1.
+        """
         if self._token is not None:
             given = request.query.get("token", "").encode(errors="replace")
             if not secrets.compare_digest(given, self._token.encode()):
@@ -103,6 +109,7 @@ class PageRoutes:
         return web.Response(text=self._page, content_type="text/html")
 
     async def updates(self, request: web.Request) -> web.StreamResponse:
+        """Streams updates to one browser, until it leaves, stalls or the dashboard stops."""
         updates = self._watcher.updates
         if updates.readers >= READERS_MAX:
             raise web.HTTPServiceUnavailable(text=f"{READERS_MAX} dashboards are open; close one")
@@ -121,10 +128,12 @@ class PageRoutes:
 
     async def timeline(self, _: web.Request) -> web.Response:
         history = self._watcher.history or self._watcher.run.history
-        if self._timeline[0] != (version := self._watcher.version()):
+        version = self._watcher.version()
+        if version != self._timeline_version:
             timeline = history.timeline() | {"comparison": self._watcher.comparison()}
-            self._timeline = version, gzip.compress(to_json(timeline).encode(), 1)
-        return web.json_response(body=self._timeline[1], headers={"Content-Encoding": "gzip"})
+            self._timeline_gzip = gzip.compress(to_json(timeline).encode(), 1)
+            self._timeline_version = version
+        return web.json_response(body=self._timeline_gzip, headers={"Content-Encoding": "gzip"})
 
     async def moment(self, request: web.Request) -> web.Response:
         run = self._watcher.run
@@ -197,7 +206,7 @@ class Listener:
 
 
 def listen(host: str, port: int | None, with_token: bool) -> Listener:
-    """Without a port, takes the default one or else any. Raises UsageError."""
+    """Binds the socket: to `port`, or else to the default one or any. Raises UsageError."""
     if port is None:
         with suppress(UsageError):
             return listen(host, PAGE_PORT, with_token)

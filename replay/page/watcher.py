@@ -50,15 +50,19 @@ class RunWatcher:
         return self._run
 
     def comparison(self) -> Plain:
-        return compare_runs([(at, each.history) for at, each in self.compared if each.history])
+        runs = [(place, watcher.history) for place, watcher in self.compared if watcher.history]
+        return compare_runs(runs)
 
     def version(self) -> str:
         """Changes with each event of any compared run."""
-        histories = (each.history for _, each in self.compared if each.history)
-        return " ".join(each.view.state.digest.hex()[:16] for each in histories)
+        histories = (watcher.history for _, watcher in self.compared if watcher.history)
+        return " ".join(history.view.state.digest.hex()[:16] for history in histories)
 
     async def follow(self, source: TapeSource | None, at: int | None = None) -> None:
-        """Runs until cancelled. Once the tape was read up to `at`, only a corrupt one raises."""
+        """Follows the run until cancelled, and finds its tape again whenever that fails or moves.
+
+        Once the tape was read up to position `at`, only a corrupt one raises.
+        """
         while True:
             try:
                 if source is None:
@@ -68,14 +72,18 @@ class RunWatcher:
             except (TransientError, UsageError, OSError) as error:
                 if self.history is None:
                     raise
-                if self._trouble != (trouble := sanitize(str(error))):
+                trouble = sanitize(str(error))
+                if trouble != self._trouble:
                     self._note(f"{trouble}; trying again")
-                self._trouble, view = trouble, self.history.view
+                self._trouble = trouble
+                view = self.history.view
                 self._publish("unreachable", trouble, plain_moment(view, recorded_status(view)))
                 await asyncio.sleep(PAGE_REFRESH_SECONDS)
-            source = at = None
+            source = None
+            at = None
 
     async def _follow_source(self, source: TapeSource, at: int | None) -> None:
+        """Indexes one source of the tape, then publishes its updates for as long as it serves."""
         self._note(source.note)
         index = IndexFile(source, self._note)
         async with open_indexed_run(source, index, self.history) as run:
@@ -83,7 +91,8 @@ class RunWatcher:
             index.save(run.history)
             if at is not None:
                 await run.moment(at)
-            self._run, self.history = run, run.history
+            self._run = run
+            self.history = run.history
             try:
                 await self._publish_until_moved(source, run)
             except asyncio.CancelledError:
@@ -93,7 +102,8 @@ class RunWatcher:
                 # A restore may have replaced the tape. If it is damaged, indexing it again raises.
                 raise PlaceSilent(f"the tape has changed: {error}") from None
             finally:
-                self._run, self._trouble = None, "the tape is being opened again"
+                self._run = None
+                self._trouble = "the tape is being opened again"
 
     async def _index(self, run: IndexedRun) -> None:
         with progress("indexing") as report_progress:
@@ -105,11 +115,17 @@ class RunWatcher:
             await run.catch_up(report)
 
     async def _publish_until_moved(self, source: TapeSource, run: IndexedRun) -> None:
-        """Returns when the server is back that this source stands in for."""
-        view, looked_seconds = run.history.view, time.monotonic()
+        """Publishes an update every second. Returns when a server that was away is back."""
+        view = run.history.view
+        looked_seconds = time.monotonic()
         while True:
             fallback = "" if view.state.closed else source.note
-            mode = "live" if source.url else "unreachable" if fallback else "recorded"
+            if source.url:
+                mode = "live"
+            elif fallback:
+                mode = "unreachable"
+            else:
+                mode = "recorded"
             moment = await run.now()
             self._publish(mode, sanitize(fallback or run.feed.notice), moment)
             await asyncio.sleep(PAGE_REFRESH_SECONDS)
@@ -151,7 +167,8 @@ class Broadcast:
     def publish(self, update: Plain, is_last: bool = False) -> None:
         message = f"retry: 1000\ndata: {to_json(update)}\n\n".encode()
         if message != self._message and not self._is_last:
-            self._message, self._is_last = message, is_last
+            self._message = message
+            self._is_last = is_last
             self._changed.set()
             self._changed = asyncio.Event()
 
@@ -162,5 +179,6 @@ class Broadcast:
             if sent is self._message:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._changed.wait(), PAGE_READER_SECONDS)
-            is_new, sent = sent is not self._message, self._message
+            is_new = sent is not self._message
+            sent = self._message
             yield sent if is_new else KEEP_ALIVE

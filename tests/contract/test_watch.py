@@ -50,7 +50,7 @@ def test_a_damaged_recording_does_not_hide_its_live_run(cli, nats_server, tmp_pa
 
 @pytest.mark.long
 def test_an_archive_on_s3_is_followed_as_it_grows(s3_server, s3_url, monkeypatch, caplog):
-    monkeypatch.setattr("replay.page.indexed_run.PAGE_ARCHIVE_SECONDS", 0)
+    monkeypatch.setattr("replay.page.feed.PAGE_ARCHIVE_SECONDS", 0)
     run = SampleRun(open_store(s3_url, s3_server.endpoint), steps=4).play()
 
     def archive(records):

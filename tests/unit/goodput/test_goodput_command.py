@@ -13,7 +13,7 @@ from replay.cli import app
 from replay.errors import Unwritable
 from replay.goodput.experiments import Cell, RunLength, simulate_table
 from replay.goodput.paper import TABLE_1
-from replay.goodput.reporting import write_plot
+from replay.goodput.plots import write_plot
 from replay.goodput.settings import Scenario
 from streams.errors import Failure
 from tests.support.invoke import invoke_json

@@ -12,7 +12,8 @@ from replay.goodput import draws
 from replay.goodput.baselines import Timeline
 from replay.goodput.experiments import simulate_barrier, simulate_rounds
 from replay.goodput.learner import SteppingIntervals
-from replay.goodput.rounds import RoundsLearner, RoundsOutcome, _draw_outages
+from replay.goodput.rounds import RoundsOutcome, _draw_outages
+from replay.goodput.rounds_learner import RoundsLearner
 from replay.goodput.settings import DAY_SECONDS, Scenario
 from tests.support.goodput_formulas import QUORUM_ALL_GOODPUT, QUORUM_ONE_GOODPUT
 from tests.support.goodput_scenarios import NO_FAILURES, scenario

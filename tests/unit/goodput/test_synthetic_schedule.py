@@ -11,7 +11,7 @@ from decodiloco.config.availability import Availability
 from replay.goodput import draws
 from replay.goodput.learner import LearnerHistory, SteppingIntervals, simulate_learner
 from replay.goodput.settings import parse_scenario
-from replay.goodput.synthetic_cluster import (
+from replay.goodput.step_schedule import (
     Lifetime,
     StepSchedule,
     from_availability,

@@ -48,7 +48,8 @@ def forked(parent, step, losses, seconds):
     for column in index.columns.complete:
         column.step += step
         column.trained = column.trained[0], 400 * column.step
-    index.evaluations.points = [(at, n + step, *rest) for at, n, *rest in index.evaluations.points]
+    points = index.evaluations.points
+    index.evaluations.points = [point._replace(step=point.step + step) for point in points]
     return history
 
 

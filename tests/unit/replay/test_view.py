@@ -15,14 +15,9 @@ from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.monitor.track.tracker import flat_settings
 from decodiloco.store.run.opening import run_opened_event
 from replay.page.columns import COLUMNS_MAX, EvaluationCurve
-from replay.page.history import (
-    CELLS_MAX,
-    LEARNER_LANES_MAX,
-    SPANS_MAX,
-    RunHistory,
-    TimeAxis,
-)
+from replay.page.history import CELLS_MAX, RunHistory, TimeAxis
 from replay.page.indexed_run import IndexFile, decode_index, open_indexed_run
+from replay.page.lanes import LEARNER_LANES_MAX, SPANS_MAX
 from replay.page.moments import plain_moment, recorded_status
 from replay.tape.source import find_source
 from streams.events import DeltaOffered
@@ -130,7 +125,7 @@ def test_combined_columns_keep_counts_and_extremes(run, monkeypatch):
 
 
 def test_endless_restarts_are_combined_and_still_counted(monkeypatch):
-    monkeypatch.setattr("replay.page.history.MARKS_MAX", 20)
+    monkeypatch.setattr("replay.page.lanes.MARKS_MAX", 20)
     driver = with_learners("a")
     for _ in range(100):
         driver.lose("a")
