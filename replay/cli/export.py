@@ -10,7 +10,7 @@ from contextlib import closing
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -28,6 +28,10 @@ from replay.cli.options import (
 )
 from streams.errors import UsageError
 from streams.json_text import to_json
+
+if TYPE_CHECKING:
+    from decodiloco.training.export.model import ExportedModel
+    from replay.state.rebuilt_state import StateAt
 
 LikeOption = Annotated[
     str | None,
@@ -87,8 +91,9 @@ def export(
     if best and not moment.is_end:
         raise UsageError("--best chooses the merge; leave out --merge and --at")
     source = find_tape(place, store, store_endpoint).as_far_as_recorded(print_note)
-    lowest = best_evaluation(source, print_note) if best else None
-    moment = Moment(step=lowest.step) if lowest else moment
+    evaluation = best_evaluation(source, print_note) if best else None
+    if evaluation:
+        moment = Moment(step=evaluation.step)
     with progress("folding") as report_progress:
         state = rebuild_state(source, moment, report_progress, print_note)
     with closing(state), staged_folder(output) as staging:
@@ -97,26 +102,31 @@ def export(
         model = exported_model(state, like, print_note, merged).as_dtype(dtype.value)
         with progress("writing") as report_progress:
             files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
+    _note_omissions(state, model, files, output)
+    size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
+    is_score = state.opening.run.evaluates_reward
+    if as_json:
+        fields = {"dir": str(output), "architecture": model.architecture, "dtype": dtype.value}
+        contents = {"adapter": model.is_adapter, "bytes": size_bytes, "files": files}
+        result = _result_values(evaluation.loss, is_score) if evaluation else {}
+        print_json({**state.origin, **fields, **contents, **result})
+        return
+    extreme = "highest" if is_score else "lowest"
+    loss = f", {extreme} {validation_text(evaluation.loss, is_score)}" if evaluation else ""
+    work = f"{state.tokens:,} {state.opening.run.work_unit}"
+    print(f"run {state.run} at merge {state.step}, {work} trained{loss}")
+    what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
+    print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
+
+
+def _note_omissions(state: StateAt, model: ExportedModel, files: list[str], output: Path) -> None:
+    """Prints what the exported folder lacks that a user may expect in it."""
     if state.opening.run.script.has_average:
         print_note("these are the merged weights; the script's EMA is only in the files it saved")
     if not model.config:
         print_note("this is a plain state dict; load it with safetensors.torch.load_file")
     elif not any(re.search("token|vocab|processor", name) for name in files):
         print_note(f"the run has no tokenizer or processor; if you use one, save it into {output}")
-    size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
-    is_score = state.opening.run.evaluates_reward
-    if as_json:
-        fields = {"dir": str(output), "architecture": model.architecture, "dtype": dtype.value}
-        contents = {"adapter": model.is_adapter, "bytes": size_bytes, "files": files}
-        result = _result_values(lowest.loss, is_score) if lowest else {}
-        print_json({**state.origin, **fields, **contents, **result})
-        return
-    extreme = "highest" if is_score else "lowest"
-    loss = f", {extreme} {validation_text(lowest.loss, is_score)}" if lowest else ""
-    work = f"{state.tokens:,} {state.opening.run.work_unit}"
-    print(f"run {state.run} at merge {state.step}, {work} trained{loss}")
-    what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
-    print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
 
 
 def _result_values(loss: float, is_score: bool) -> dict[str, float]:
@@ -124,6 +134,7 @@ def _result_values(loss: float, is_score: bool) -> dict[str, float]:
 
 
 def _parse_size(text: str) -> int:
+    """The bytes in a size such as 500MB. Raises UsageError for zero, or any other text."""
     from pydantic import ByteSize, TypeAdapter
 
     try:
@@ -165,7 +176,6 @@ def fork(
     It takes over parameters, outer momentum, the run's clock, and each learner's place in the data
     and optimizer state. The parent does not change.
     """
-    from decodiloco.config import load_config
     from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
     from decodiloco.operate.fork_point import NEWEST
     from decodiloco.process.progress import progress
@@ -184,17 +194,28 @@ def fork(
     first = next(source.envelopes(), None)
     if first is None or not isinstance(first.event, RunOpened):
         raise UsageError(f"{source.description} contains no run")
-    old = source.stores.beside and source.stores.beside.parent
+    parent_folder = source.stores.beside.parent if source.stores.beside else None
     place = source.description if "://" in run else str(Path(run).resolve())
-    config = Path(run) if run.endswith(".toml") else old and old / "run.toml"
-    here: dict[str, Any] = {"nats": source.url} if source.url else {}
-    if config and config.is_file():
-        here = load_config(config).here.model_dump(exclude_unset=True, exclude_none=True)
+    here = _parent_here(run, source.url, parent_folder)
     with closing(source.open_store(first.event)) as blobs, progress("forking") as report_progress:
-        if blobs.url != here.setdefault("store", blobs.url) and (store or old):
+        is_in_other_store = here.setdefault("store", blobs.url) != blobs.url
+        if is_in_other_store and (store or parent_folder):
             here["store"] = store or blobs.url
-        here |= {"store_endpoint": store_endpoint} if store_endpoint else {}
+        if store_endpoint:
+            here["store_endpoint"] = store_endpoint
         opening = read_opening(blobs, first.event)
-        parent = ParentRun(opening, source.envelopes, blobs, place, here, old)
+        parent = ParentRun(opening, source.envelopes, blobs, place, here, parent_folder)
         report = fork_run(parent, request, report_progress)
     typer.echo(to_json(asdict(report)) if as_json else "\n".join(report.lines()))
+
+
+def _parent_here(run: str, server: str | None, folder: Path | None) -> dict[str, Any]:
+    """The `here` settings that a fork starts with: its parent's config's, or else the server."""
+    from decodiloco.config import load_config
+
+    config = folder / "run.toml" if folder else None
+    if run.endswith(".toml"):
+        config = Path(run)
+    if config and config.is_file():
+        return load_config(config).here.model_dump(exclude_unset=True, exclude_none=True)
+    return {"nats": server} if server else {}

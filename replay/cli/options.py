@@ -34,7 +34,8 @@ StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=
 
 def refuse_options(why: str, given: Mapping[str, object]) -> None:
     """Raises UsageError if any of these options, by name, has a value."""
-    if names := [name for name, value in given.items() if value is not None and value is not False]:
+    names = [name for name, value in given.items() if value is not None and value is not False]
+    if names:
         raise UsageError(f"{', '.join(names)}: {why}")
 
 

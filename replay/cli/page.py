@@ -119,12 +119,12 @@ def report(
     from replay.tape.output_file import output_file
 
     runs = _finders(place, others, store, store_endpoint)
-    (shown, source), *rest = ((where, find()) for where, find in runs)
+    (shown, source), *others_found = ((place, find()) for place, find in runs)
     arguments = shell_arguments(place, store, store_endpoint)
     print_note(source.note)
 
     async def read() -> tuple[int, Bundle, list[Plain]]:
-        histories = [(where, await read_history(each, print_note)) for where, each in rest]
+        histories = [(name, await read_history(other, print_note)) for name, other in others_found]
         async with open_indexed_run(source, IndexFile(source, print_note)) as run:
             with progress("indexing") as report_progress:
                 await run.catch_up(report_progress)
@@ -157,8 +157,8 @@ def _finders(
 
     if others and len(others) > OTHERS_MAX:
         raise UsageError(f"a run is compared with at most {OTHERS_MAX} others, got {len(others)}")
-    runs = [(place, store), *((each, None) for each in others or ())]
-    return [(shown_place(each), partial(find_source, each, url, endpoint)) for each, url in runs]
+    runs = [(place, store), *((other, None) for other in others or ())]
+    return [(shown_place(run), partial(find_source, run, url, endpoint)) for run, url in runs]
 
 
 def _serve(
@@ -168,6 +168,7 @@ def _serve(
     position: int | None,
     as_json: bool,
 ) -> None:
+    """Serves the dashboard of the first run, compared with the others, until a signal arrives."""
     import asyncio
 
     from decodiloco.process.signals import first_error, run_until_stopped
@@ -175,15 +176,15 @@ def _serve(
     from replay.page.server import serving
     from replay.page.watcher import RunWatcher
 
-    source, *sources = (find() for _, find in runs)
+    source, *other_sources = (find() for _, find in runs)
     url = listener.url + (f"#at={position}" if position else "")
 
     async def serve() -> None:
-        compared = [(where, RunWatcher(find, arguments, print_note)) for where, find in runs]
-        watcher, *others = (each for _, each in compared)
+        compared = [(place, RunWatcher(find, arguments, print_note)) for place, find in runs]
+        watcher, *others = (run_watcher for _, run_watcher in compared)
         watcher.compared = compared
-        for other, each in zip(others, sources, strict=True):
-            other.history = await read_history(each, print_note)
+        for other, other_source in zip(others, other_sources, strict=True):
+            other.history = await read_history(other_source, print_note)
         async with serving(watcher, listener):
             if as_json:
                 print_json({"url": url, "run": source.run})

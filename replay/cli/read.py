@@ -177,11 +177,13 @@ def state(
 
 
 def _write_tensors(rebuilt: StateAt, files: Mapping[str, Path], like: str | None) -> None:
+    """Rebuilds and writes those of "model", "momentum" and "residual" that `files` names."""
     from replay.export.choice import save_state
     from replay.state.weights_file import save_weights
 
     with progress("rebuilding") as report_progress:
-        rebuilt.rebuild(files.keys() != {"model"}, report_progress)
+        with_outer_state = files.keys() != {"model"}
+        rebuilt.rebuild(with_outer_state, report_progress)
     if "model" in files:
         save_state(rebuilt, files["model"], like, print_note)
     for kind in ("momentum", "residual"):
@@ -278,7 +280,8 @@ def trace(
     source = find_tape(place, None, store_endpoint)
     with progress("reading") as report_progress:
         tape = SinglePass(source, report_progress, print_note)
-        entries = write_trace(tape, output, first, last and min(last, sys.maxsize))
+        last = min(last, sys.maxsize) if last else None  # `islice` takes no more
+        entries = write_trace(tape, output, first, last)
     if as_json:
         fields = {"run": source.run, "file": str(output), "entries": entries}
         print_json({**fields, "position": tape.position, "unsealed": tape.unsealed})

@@ -30,7 +30,9 @@ GIT_SECONDS_MAX = 60.0  # for git to report the commit; then: the package versio
 SEED_RANGE = re.compile(r"(\d{1,15})\.\.(\d{1,15})")
 SEED_MAX = 10**15
 SEEDS_PER_CAMPAIGN_MAX = 1_000_000
-DAYS, SEEDS, ROUNDS_DAYS = 1.4, 5, 0.25
+DAYS = 1.4
+SEEDS = 5
+ROUNDS_DAYS = 0.25
 CLOCKS: dict[str, list[Clock]] = {
     "executed": ["executed"],
     "wall": ["wall"],
@@ -112,7 +114,8 @@ def simulate(
         return
     wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
-    if not next(path for path in (folder, *folder.absolute().parents) if path.exists()).is_dir():
+    nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    if not nearest.is_dir():
         raise UsageError(f"--dir {folder}: a file is in the way; choose another folder")
     from replay.world import campaign
     from replay.world.case import draw_scenario
@@ -120,14 +123,17 @@ def simulate(
 
     if keep and seed is None:
         typer.echo("--keep needs --seed: only failing seeds are saved", err=True)
-    expected = _planned(seed, wanted, merges) if wanted and seed is not None else wanted or ()
+    expected = wanted or ()
+    if wanted and seed is not None:
+        expected = _planned(seed, wanted, merges)
     count = processes or os.cpu_count() or 1
     began = time.monotonic()
     with progress("simulating") as report:
         result = campaign.run_campaign(asked, wanted, folder, count, report, merges)
     seconds = time.monotonic() - began
     for name in expected:
-        if result.ok and not result.branches[f"hardship {name.partition('.')[0]}"]:
+        kind_name, _, _ = name.partition(".")
+        if result.ok and not result.branches[f"hardship {kind_name}"]:
             typer.echo(f"no run reached the fault {name}; try other seeds or --merges", err=True)
     if keep and seed is not None and result.ok:
         world = World(draw_scenario(seed, wanted, merges))
@@ -154,26 +160,29 @@ def _planned(seed: int, wanted: tuple[str, ...], merges: int) -> tuple[str, ...]
 
 
 def _parse_seeds(seed: int | None, seeds: str | None) -> range:
+    """The seeds that `--seed` or `--seeds` names. Raises UsageError."""
     if (seed is None) == (seeds is None):
         raise UsageError("pass either --seed N or --seeds A..B")
     if seed is not None:
         return range(seed, seed + 1)
     match = SEED_RANGE.fullmatch(seeds or "")
-    if match is None or int(match[1]) >= int(match[2]):
+    chosen = range(int(match[1]), int(match[2])) if match else range(0)
+    if not chosen:
         raise UsageError(f"--seeds {seeds}: write it as A..B, such as 0..200; B is excluded")
-    chosen = range(int(match[1]), int(match[2]))
     if len(chosen) > SEEDS_PER_CAMPAIGN_MAX:
         raise UsageError(f"--seeds {seeds}: at most {SEEDS_PER_CAMPAIGN_MAX:,} seeds at a time")
     return chosen
 
 
 def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
+    """The names in `--faults`; None lets each seed draw its own. Raises UsageError."""
     if faults is None:
         return None
     names = () if faults in ("none", "") else tuple(faults.rstrip(",").split(","))
     for name in names:
         kind, dot, number = name.partition(".")
-        if kind not in FAULT_KINDS or (dot and not number.isdecimal()):
+        has_bad_number = dot and not number.isdecimal()
+        if kind not in FAULT_KINDS or has_bad_number:
             (nearest,) = get_close_matches(kind, FAULT_KINDS, n=1, cutoff=0.0)
             raise UsageError(
                 f"unknown fault {name!r}; did you mean {nearest}? `--faults list` prints all kinds"
@@ -182,6 +191,7 @@ def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
 
 
 def _lines(result: Campaign, seconds: float) -> Iterator[str]:
+    """A campaign's report: totals, checks by invariant, missed branches and failed seeds."""
     rate = 60 * result.seeds / max(seconds, 1e-9)
     yield (
         f"{result.seeds} seeds, {result.events:,} events, {result.merges:,} merges "
@@ -198,9 +208,8 @@ def _lines(result: Campaign, seconds: float) -> Iterator[str]:
         yield f"FAILED seed {failed.seed}, commit {code_version()}: {failed.what}"
         yield f"  reproduce: {failed.command}"
         yield f"  record: {failed.folder}"
-    yield f"tape digest {result.tape_digest.hex()[:16]}" + (
-        "" if result.failed else "; all invariants held"
-    )
+    verdict = "" if result.failed else "; all invariants held"
+    yield f"tape digest {result.tape_digest.hex()[:16]}{verdict}"
 
 
 def _as_json(result: Campaign, seconds: float) -> dict[str, object]:
@@ -292,10 +301,10 @@ def goodput(
     _check_mode(table, [bandwidth, checkpoints, scavenge is not None], plot)
     has_other_mode = table or bandwidth or checkpoints
     _check_tape_options(tape, run, failures, has_other_mode, (days, seeds, rounds_days))
-    cluster = {"chips": chips, "learners": learners, "elastic": None if elastic else False}
-    overrides = {name: value for name, value in cluster.items() if value is not None}
-    scenario = parse_scenario(settings or [], {"cluster": overrides})
-    started, length = time.perf_counter(), RunLength(days, seeds, seed)
+    cluster = _cluster_options(chips, learners, elastic)
+    scenario = parse_scenario(settings or [], {"cluster": cluster})
+    started = time.perf_counter()
+    length = RunLength(days, seeds, seed)
     if tape is not None:
         from replay.goodput.synthetic_tape import summary_lines, write_tape  # loads torch
 
@@ -319,6 +328,12 @@ def goodput(
         print_json({**result, "seconds": seconds})
 
 
+def _cluster_options(chips: int | None, learners: int | None, elastic: bool) -> dict[str, int]:
+    """The cluster's settings that options have changed. They take precedence over `--set`."""
+    cluster = {"chips": chips, "learners": learners, "elastic": None if elastic else False}
+    return {name: value for name, value in cluster.items() if value is not None}
+
+
 def _parse_clocks(option: str) -> list[Clock]:
     if option not in CLOCKS:
         raise UsageError(f"--clock must be executed, wall or both, got {option}")
@@ -326,7 +341,7 @@ def _parse_clocks(option: str) -> list[Clock]:
 
 
 def _check_mode(table: bool, other_modes: list[bool], plot: list[Path] | None) -> None:
-    if table + sum(other_modes) > 1:
+    if [table, *other_modes].count(True) > 1:
         raise UsageError("pass only one of --table, --bandwidth, --checkpoints and --scavenge")
     if plot and not table:
         raise UsageError("--plot requires --table")
@@ -339,6 +354,7 @@ def _check_tape_options(
     has_other_mode: bool,
     length: tuple[float, int, float],
 ) -> None:
+    """Raises UsageError for options that need `--tape` without it, or conflict with it."""
     if tape is None:
         if run is not None or failures is not None:
             raise UsageError("--run and --failures require --tape")

@@ -173,6 +173,7 @@ def paper_values(row: PaperRow, metric: str) -> Sequence[int]:
 
 
 def beside_paper(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[str]:
+    """A row's simulated values as text, each with the paper's in parentheses."""
     pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
     return [f"{value:.1f} ({published})" for value, published in pairs]
 

@@ -248,8 +248,8 @@ def _caveats(run: RunCurves, other: RunCurves, is_held_out: bool) -> Iterator[st
         yield f"This uses the training loss, because {why}."
     model = plain_model(run.history.view.state.opening)
     other_model = plain_model(other.history.view.state.opening)
-    names = {model["name"], other_model["name"]} - {""}  # older runs have none
-    if len(names) > 1 or model["parameters"] != other_model["parameters"]:
+    model_names = {model["name"], other_model["name"]} - {""}  # older runs have none
+    if len(model_names) > 1 or model["parameters"] != other_model["parameters"]:
         yield "The models differ, so their losses may not be comparable."
     for side in (run, other):
         seconds = side.history.index.clock.stopped_seconds

@@ -84,6 +84,8 @@ class TimeAxis:
 
 
 class Keyframe(NamedTuple):
+    """The encoded view after a position."""
+
     position: int
     view: bytes
 

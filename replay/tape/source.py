@@ -253,12 +253,10 @@ def _from_store_archive(offline: TapeSource) -> TapeSource:
     """Falls back to the archive in the run's store. Raises PlaceSilent if there is none."""
     run = offline.run
     stores = offline.stores
-    if stores.requested:
-        url: str | None = stores.requested
-    elif stores.beside and _path_kind(stores.beside / run) == "folder":
-        url = stores.beside.resolve().as_uri()
-    else:
-        url = stores.configured
+    own_store = stores.configured
+    if stores.beside and _path_kind(stores.beside / run) == "folder":
+        own_store = stores.beside.resolve().as_uri()
+    url = stores.requested or own_store
     assert url is not None
     source = replace(offline, archive=url, note=f"{offline.note}; reading its archive in {url}")
     try:

@@ -33,7 +33,7 @@ CORRUPTIONS = (
     "lying header", "other codec",
 )  # fmt: skip
 
-RawMessage = tuple[str, str, bytes]
+RawMessage = tuple[str, str, bytes]  # sender, kind and payload
 
 
 def poison_offer(how: str, run: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffered:
@@ -52,8 +52,9 @@ def poison_offer(how: str, run: str, offer: DeltaOffered, store: BlobStore) -> D
 
 
 def _corrupt_delta(how: str, delta: Arrays) -> Arrays:
-    """Where one tensor is changed, it is a quantized one if there is any."""
-    name = min(delta, key=lambda each: (delta[each].size <= SMALL_TENSOR_ELEMENTS_MAX, each))
+    """The delta with the corruption `how`. It may change the given arrays."""
+    # Where one tensor is changed, it is a quantized one if there is any.
+    name = min(delta, key=lambda name: (delta[name].size <= SMALL_TENSOR_ELEMENTS_MAX, name))
     array = delta[name]
     match how:
         case "nan":
@@ -81,14 +82,15 @@ def _forge_blob(how: str, blob: PreparedBlob) -> PreparedBlob:
     """A blob with wrong sums of squares in its header, or the wrong codec in its manifest."""
     match how:
         case "lying header":
-            header = parse_header(bytes(blob.parts[0]), "forged")
+            header_bytes, *payload = blob.parts
+            header = parse_header(bytes(header_bytes), "forged")
             assert header.squares is not None
             squares = tuple(2.0 * value for value in header.squares)
-            first = render_header(replace(header, squares=squares))
-            digest = blake3(first).digest()
-            size_bytes = len(first) + header.payload_bytes
-            named = Manifest(bytes=size_bytes, digest=digest, codec=blob.manifest.codec)
-            return PreparedBlob((first, *blob.parts[1:]), named)
+            forged = render_header(replace(header, squares=squares))
+            digest = blake3(forged).digest()
+            size_bytes = len(forged) + header.payload_bytes
+            manifest = Manifest(bytes=size_bytes, digest=digest, codec=blob.manifest.codec)
+            return PreparedBlob((forged, *payload), manifest)
         case "other codec":
             other = "fp32" if blob.manifest.codec == "bf16" else "bf16"
             return replace(blob, manifest=blob.manifest.model_copy(update={"codec": other}))
@@ -178,6 +180,7 @@ def _checkpoint(name: str, incarnation: int) -> CheckpointStored:
 
 
 def _offer(name: str, incarnation: int, draws: Draws) -> DeltaOffered:
+    """An offer whose numbers are drawn from the edges of their ranges, and beyond."""
     return DeltaOffered(
         learner=name,
         incarnation=incarnation,

@@ -162,8 +162,12 @@ RULES_6_POINTS: dict[str, tuple[str, ...]] = {
 
 def points_of(role: str, rules: int = 6) -> tuple[str, ...]:
     """The points of a role in a run of these rules."""
-    by_first_rules = (1, POINTS), (3, RULES_3_POINTS), (6, RULES_6_POINTS)
-    return tuple(point for first, each in by_first_rules if rules >= first for point in each[role])
+    points = POINTS[role]
+    if rules >= 3:
+        points += RULES_3_POINTS[role]
+    if rules >= 6:
+        points += RULES_6_POINTS[role]
+    return points
 
 
 def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
@@ -201,6 +205,7 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
 
 
 def _retention_branches(event: events.Event, run: RunConfig) -> Iterator[str]:
+    """The branches of storing versions and deleting blobs that an event shows."""
     match event:
         case events.StoreSwept():
             yield "a store is swept"

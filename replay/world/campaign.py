@@ -73,7 +73,7 @@ class Campaign:
 def play_seed(
     seed: int, wanted: Sequence[str] | None = None, merges: int = MERGES, folder: Path | None = None
 ) -> WorldOutcome:
-    """With a folder, a run that fails is saved in it."""
+    """Plays one seed with the `wanted` faults. With a folder, a run that fails is saved in it."""
     world = World(draw_scenario(seed, wanted, merges))
     outcome = world.play()
     if outcome.broken and folder:
@@ -119,7 +119,7 @@ def run_campaign(
 def _play_seeds(
     seeds: range, play: Callable[[int], WorldOutcome], processes: int
 ) -> Iterable[WorldOutcome]:
-    """Outcomes in the order of the seeds."""
+    """Plays the seeds, here or in a pool of processes, and yields the outcomes in their order."""
     if processes == 1 or len(seeds) == 1:
         thresholds = gc.get_threshold()
         gc.set_threshold(*GC_THRESHOLDS)
@@ -145,27 +145,40 @@ def tune_gc() -> None:
 def _failed_seed(
     outcome: WorldOutcome, faults: Sequence[str] | None, merges: int, folder: Path, may_shrink: bool
 ) -> FailedSeed:
-    seed, broken = outcome.seed, outcome.broken
+    """The report of a seed that failed; if `may_shrink`, with only the faults that it needs."""
+    seed = outcome.seed
+    broken = outcome.broken
     assert broken is not None
     if may_shrink and broken.invariant != TIME_LIMIT:
         print(f"seed {seed}: looking for the faults that it needs", file=sys.stderr, flush=True)
-        faults = [each.name for each in shrink(draw_scenario(seed, faults, merges), outcome).faults]
+        shrunk = shrink(draw_scenario(seed, faults, merges), outcome)
+        faults = [fault.name for fault in shrunk.faults]
         broken = play_seed(seed, faults, merges, folder).broken
         assert broken is not None, f"seed {seed} is not deterministic: it failed only once"
-    names, saved = None if faults is None else tuple(faults), folder / f"seed-{seed}"
+    names = None if faults is None else tuple(faults)
+    saved = folder / f"seed-{seed}"
     return FailedSeed(seed, broken.invariant, str(broken), names, str(saved), merges)
 
 
 def shrink(scenario: WorldScenario, outcome: WorldOutcome) -> WorldScenario:
-    """Fewer faults with which the same invariant still breaks: halves first, then one by one."""
+    """The scenario with fewer faults that still break the same invariant.
+
+    It tries to drop all faults, then each half, each quarter, and so on down to single ones.
+    """
     assert outcome.broken is not None
     kept = tuple(fault for fault in scenario.faults if fault.at_seconds <= outcome.seconds)
-    tries, events, size, start = 0, 0, len(kept), 0
-    while size and kept and tries < SHRINK_TRIES_MAX and events < SHRINK_EVENTS_MAX:
+    tries = 0
+    events = 0
+    size = len(kept)  # of the run of faults that is dropped
+    start = 0
+    while size and kept:
+        if tries >= SHRINK_TRIES_MAX or events >= SHRINK_EVENTS_MAX:
+            break
         without = (*kept[:start], *kept[start + size :])
         world = World(replace(scenario, faults=without))
         tried = world.play(outcome.seconds + SHRINK_LATER_SECONDS)
-        tries, events = tries + 1, events + tried.events
+        tries += 1
+        events += tried.events
         invariant = tried.broken.invariant if tried.broken else None
         if invariant == TIME_LIMIT:
             break
@@ -174,7 +187,8 @@ def shrink(scenario: WorldScenario, outcome: WorldOutcome) -> WorldScenario:
         else:
             start += size
         if start >= len(kept):
-            size, start = size // 2, 0
+            size //= 2
+            start = 0
     return replace(scenario, faults=kept)
 
 

@@ -1,8 +1,4 @@
-"""Draws the scenario of a seed: settings, machines, and some kinds of faults (swarm testing).
-
-`WorldScenario` is all that defines a simulated run, as a value that can be stored. It draws nothing
-itself.
-"""
+"""Draws the scenario of a seed: settings, machines, and some kinds of faults (swarm testing)."""
 
 from __future__ import annotations
 
@@ -41,7 +37,8 @@ RULES_6_SHARE = 0.4
 RULES_7_SHARE = 0.6  # of the seeds of rules 6
 RULES_3_SHARE = 0.4  # of the other seeds
 RULES_4_SHARE = 0.6  # of the seeds of rules 3
-SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
+SLOW_LINES_SHARE = 0.4  # of the seeds of rules 3
+SLOW_SECONDS_MAX = 4.0  # of a transfer on such a connection
 IDLE_SHARE = 0.4  # of the seeds of rules 4
 FORKS_SHARE = 0.25
 FORK_SETTINGS = (
@@ -86,10 +83,11 @@ class ForkPlan:
 
 @dataclass(frozen=True, slots=True)
 class WorldScenario:
-    """Settings, machines and faults. `seed` gives the model and the jitter of the running world.
+    """All that defines a simulated run, as a value that can be stored. It draws nothing itself.
 
-    The run must reach `merges` merges. Faults are injected during the first `fault_seconds`.
-    `rows` is the size of the model's large tensors, and `cache_mb` that of syncers and mergers.
+    `seed` gives the model and the jitter of the running world. The run must reach `merges` merges.
+    Faults are injected during the first `fault_seconds`. `rows` is the size of the model's large
+    tensors, and `cache_mb` that of syncers and mergers.
     """
 
     seed: int
@@ -110,7 +108,8 @@ class WorldScenario:
     @property
     def merge_every_seconds(self) -> float:
         """Without faults there is a merge about so often, or more often."""
-        run, learners = self.run, self.learners
+        run = self.run
+        learners = self.learners
         return max(seconds_per_merge(run, learners), _seconds_per_quorum(run, learners))
 
     @property
@@ -145,36 +144,44 @@ def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> 
 def draw_scenario(
     seed: int, faults: Sequence[str] | None = None, merges: int = MERGES
 ) -> WorldScenario:
-    """The scenario of a seed, with all faults that it draws or only the named ones."""
+    """The scenario of a seed, with all faults that it draws or only the named ones.
+
+    Each aspect has a generator of its own, so that a new one changes no earlier draw.
+    """
     random = Random(f"case {seed}")
-    keep = Random(f"retention {seed}").choice
+    retention_random = Random(f"retention {seed}")
     retention = RetentionConfig(
-        keep_merges=keep((0, 0, 1, 4, 12)),
-        keep_checkpoints=keep((None, 0, 1, 2)),
-        states_mb=keep((None, 0)),
+        keep_merges=retention_random.choice((0, 0, 1, 4, 12)),
+        keep_checkpoints=retention_random.choice((None, 0, 1, 2)),
+        states_mb=retention_random.choice((None, 0)),
     )
     run, learners = _draw_run_and_learners(random, merges, retention)
     strikes = Random(f"gates {seed}").choice((0, 1, 2, 3))
-    coded = Random(f"codecs {seed}").choice((run.codecs, run.codecs, *_QUANTIZED))
-    run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": coded})
+    codecs = Random(f"codecs {seed}").choice((run.codecs, run.codecs, *_QUANTIZED))
+    run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": codecs})
     mergers = Random(f"mergers {seed}").choice((0, 0, 1, 2))
-    rules, rows = Random(f"rules {seed}").choice((1, 2, 2, 2)), 0
+    rules = Random(f"rules {seed}").choice((1, 2, 2, 2))
+    rows = 0
     cache_mb = 1000  # `auto` would depend on the machine
     has_rules_6 = Random(f"rules 6 {seed}").random() < RULES_6_SHARE
-    if (newest := Random(f"{seed} few bytes")).random() < RULES_3_SHARE or has_rules_6:
-        rules, run = 3, _draw_rules_3(newest, run)
-        rows = newest.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))
-        cache_mb = newest.choice((0, cache_mb))
-        if newest.random() < SLOW_LINES_SHARE:
+    rules_3_random = Random(f"{seed} few bytes")
+    if rules_3_random.random() < RULES_3_SHARE or has_rules_6:
+        rules = 3
+        run = _draw_rules_3(rules_3_random, run)
+        rows = rules_3_random.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))
+        cache_mb = rules_3_random.choice((0, cache_mb))
+        if rules_3_random.random() < SLOW_LINES_SHARE:
             learners = _with_slow_links(run, learners)
-        if newest.random() < RULES_4_SHARE or has_rules_6:
+        if rules_3_random.random() < RULES_4_SHARE or has_rules_6:
             outer = OuterConfig(method="isotropic", lr=1.25, momentum=0.5)
             rules = Random(f"rules 5 {seed}").choice((4, 5, 5))
             run = run.model_copy(update={"outer": outer})
     if has_rules_6:
         rules = 6
-        if (warmup := Random(f"rules 7 {seed}")).random() < RULES_7_SHARE:
-            rules, run = 7, _draw_rules_7(warmup, run, merges)
+        rules_7_random = Random(f"rules 7 {seed}")
+        if rules_7_random.random() < RULES_7_SHARE:
+            rules = 7
+            run = _draw_rules_7(rules_7_random, run, merges)
         run = _draw_rules_6(Random(f"history {seed}"), run, merges)
     scenario = WorldScenario(
         seed=seed,
@@ -195,10 +202,10 @@ def draw_scenario(
 
 
 def _draw_idle(random: Random, merges: int, learners: Sequence[LearnerConfig]) -> IdlePlan | None:
-    """On all learners or most, for a first or a middle stretch."""
+    """Perhaps idles a part of the model: on all learners or most, early or in mid-run."""
     if random.random() >= IDLE_SHARE:
         return None
-    names = [each.id for each in learners]
+    names = [learner.id for learner in learners]
     count = random.choice((len(names), len(names), len(names) - 1, len(names) // 2 + 1))
     first = random.choice((0, random.randint(0, merges // 3)))
     return IdlePlan(
@@ -211,6 +218,7 @@ def _draw_idle(random: Random, merges: int, learners: Sequence[LearnerConfig]) -
 
 
 def _draw_fork(random: Random, merges: int, learners: int) -> ForkPlan | None:
+    """Perhaps plans a fork: of the live or the closed run, with or without a rollback."""
     if random.random() >= FORKS_SHARE:
         return None
     return ForkPlan(
@@ -224,7 +232,8 @@ def _draw_fork(random: Random, merges: int, learners: int) -> ForkPlan | None:
 
 def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
     """The run with the codecs and limits of rules 3, and mostly with checkpoints on disks."""
-    delta, fragment = random.choice(("q4", "q4", "q2")), random.choice(("q4", "q4", "q2", "fp32"))
+    delta = random.choice(("q4", "q4", "q2"))
+    fragment = random.choice(("q4", "q4", "q2", "fp32"))
     codecs = CodecsConfig.model_validate({"delta": delta, "fragment": fragment})
     if random.random() < 0.3:  # without residuals a checkpoint is smaller, and uploaded earlier
         codecs = codecs.model_copy(update={"feedback": False})
@@ -240,7 +249,10 @@ def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
 
 
 def _draw_rules_6(random: Random, run: RunConfig, merges: int) -> RunConfig:
-    """So small that 40 merges replace stored versions, and outgrow a history of 1 MB."""
+    """The run with retention and stored versions of rules 6.
+
+    Their limits are so small that 40 merges replace stored versions, and outgrow a history of 1 MB.
+    """
     pins = {random.randint(1, merges) for _ in range(random.choice((0, 1, 3)))}
     retention = RetentionConfig(
         keep_merges=random.choice((0, 1, 1, 4, 4, 12)),
@@ -265,13 +277,13 @@ def _draw_rules_7(random: Random, run: RunConfig, merges: int) -> RunConfig:
 def _with_slow_links(
     run: RunConfig, learners: tuple[LearnerConfig, ...]
 ) -> tuple[LearnerConfig, ...]:
-    """The first half have transfers of a few rounds, so that the run fits itself to them."""
+    """Slows the first half's transfers to a few rounds each, so that the run adapts to them."""
     steps = sorted(learner.step_seconds for learner in learners)
     step_seconds = steps[int(run.window.pace_quantile * (len(steps) - 1))]
     seconds = min(SLOW_SECONDS_MAX, 2.5 * step_seconds * run.inner_steps / run.fragments)
     half = len(learners) // 2
     return (
-        *(replace(each, transfer_seconds=seconds) for each in learners[:half]),
+        *(replace(learner, transfer_seconds=seconds) for learner in learners[:half]),
         *learners[half:],
     )
 
@@ -296,6 +308,7 @@ def _draw_run_and_learners(
 
 
 def _draw_run(random: Random, retention: RetentionConfig) -> RunConfig:
+    """Draws the settings that runs of all rules have, with short time-outs."""
     fragments = random.choice((1, 2, 3, 4, 6))
     learners_min = random.choice((1, 2, 4))
     settings: dict[str, Any] = {
@@ -334,6 +347,7 @@ def _draw_run(random: Random, retention: RetentionConfig) -> RunConfig:
 
 
 def _draw_learners(random: Random, run: RunConfig) -> tuple[LearnerConfig, ...]:
+    """Draws 4 to 12 learners, of which some may step three or eight times slower."""
     count = random.choice((4, 4, 4, 5, 5, 6, 7, 8, 10, 12))
     transfer_seconds = random.choice((0.1, 0.3, 1.0))
     slow = random.choice((0, 1, count // 2, count // 2, count - 1))
@@ -355,7 +369,7 @@ def draw_faults(scenario: WorldScenario, names: Sequence[str] | None) -> tuple[F
     A named kind that the seed does not draw is injected once. Each fault has its own random
     generator, so leaving some out does not change the others.
     """
-    share = Random(f"swarm {scenario.seed}").choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8))
+    kinds_fraction = Random(f"swarm {scenario.seed}").choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8))
     plan = []
     for kind in FAULT_KINDS:
         if kind in NEED_MERGERS and not scenario.mergers:
@@ -365,16 +379,20 @@ def draw_faults(scenario: WorldScenario, names: Sequence[str] | None) -> tuple[F
         if kind in NEED_RULES_6 and scenario.rules < 6:
             continue
         random = Random(f"{kind} {scenario.seed}")
-        is_drawn = scenario.seed and random.random() < share
-        for number in range(random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1):
+        is_drawn = scenario.seed != 0 and random.random() < kinds_fraction  # seed 0 has no faults
+        count = random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1
+        for number in range(count):
             fault = _draw_fault(scenario, kind, number)
-            if is_drawn if names is None else (kind in names or fault.name in names):
+            is_wanted = is_drawn if names is None else kind in names or fault.name in names
+            if is_wanted:
                 plan.append(fault)
     return tuple(sorted(plan, key=lambda fault: (fault.at_seconds, fault.name)))
 
 
 def _draw_fault(scenario: WorldScenario, name: str, number: int) -> Fault:
-    kind, random = FAULT_KINDS[name], Random(f"{name} {number} {scenario.seed}")
+    """Draws when a fault begins, how long it lasts, and its choices."""
+    kind = FAULT_KINDS[name]
+    random = Random(f"{name} {number} {scenario.seed}")
     seconds = min(random.uniform(kind.seconds_min, kind.seconds_max), 0.4 * scenario.fault_seconds)
     at_seconds = random.uniform(3.0, scenario.fault_seconds - seconds - 1.0)
     if name in AT_THE_START:
@@ -384,10 +402,11 @@ def _draw_fault(scenario: WorldScenario, name: str, number: int) -> Fault:
 
 
 def _draw_choices(random: Random, scenario: WorldScenario, kind: str) -> tuple[str, ...]:
+    """Draws what a fault of this kind hits: a kill point, a corruption, or settings."""
     match kind:
         case "kill-learner" | "kill-syncer" | "kill-merger" | "pause-merger":
             # Half of them wait for one certain point, as some are far rarer than others.
-            role = kind.partition("-")[2]
+            _, _, role = kind.partition("-")
             points = points_of(role, scenario.rules)
             if scenario.rules >= 6:  # fewer seeds can reach these
                 points += 3 * RULES_6_POINTS[role]

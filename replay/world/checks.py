@@ -1,18 +1,12 @@
 """Checks of a simulated run: the invariants of every tape, and those that need to see more.
 
 Only a simulation knows which faults there were, why each process exited, and what it uploaded.
-
-`TrafficChecks` watches what learners move to and from the store and their disks. A learner makes up
-for a bad patch or a lost file with a whole download, and the run stays correct. Such a bug costs
-only bytes, so no invariant of the tape can see it.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import Counter
 from functools import partial
 
 from greenlet import getcurrent, greenlet
@@ -21,7 +15,6 @@ from decodiloco import errors
 from decodiloco.config import RunConfig
 from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.keys import checkpoint_key, patch_key
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker
@@ -32,18 +25,14 @@ from replay.world.invariants import StaleVerdictsAreRare
 from replay.world.process import Process
 from replay.world.rebuilds import ArchiveAllowsDeletions
 from replay.world.steering import SettingsFollowTheRound
-from replay.world.store import WorldDisk, blob_kind
+from replay.world.store import blob_kind
+from replay.world.traffic_checks import TrafficChecks
 from replay.world.version_points import VersionPoints
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Failure, ServerUnreachable, UsageError
 from streams.events import (
-    CheckpointStored,
-    CheckpointWritten,
     DeltaOffered,
-    FragmentMerged,
     HorizonRaised,
-    LearnerJoined,
-    LearnerLeft,
     LearnerLost,
     RoundOpened,
     StoreSwept,
@@ -55,19 +44,6 @@ EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, e
 LOST_LOG_EXITS = (ChainBroken, errors.TapeBehind, errors.TapeLost)
 
 MergeInputs = tuple[int, ...]  # the round, and the positions of the merged offers
-
-DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
-
-BAD_PATCH = "a patch is unusable"
-EXCUSES = {
-    BAD_PATCH: set(),  # a damaged base version is noticed as such
-    "the disk lacks what the tape names": {"lost", "shared"},
-    "the disk cannot be written": {"full"},
-}
-"""How a learner's warning begins, and the mishaps of its disk that explain it."""
-
-UPLOADS = {"delta": "deltas_up", "checkpoint": "checkpoints_up"}
-DOWNLOADS = {"patch": "patches_down", "global": "versions_down", "checkpoint": "checkpoints_down"}
 
 
 class WorldChecks:
@@ -114,14 +90,27 @@ class WorldChecks:
         return len(self.records)
 
     def counts(self) -> Counter[str]:
-        own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
-        checked = *own, self._offers, self._settings, self.stale_verdicts, *self.traffic.invariants
-        counts = {
-            each.name: each.checked for each in (*checked, self.forks, self._norms, self._archive)
-        }
+        """How often each invariant was checked, by name."""
+        invariants = (
+            self.messages,
+            self.model,
+            self._residuals,
+            self._quiet,
+            self._exits,
+            self._losses,
+            self._offers,
+            self._settings,
+            self.stale_verdicts,
+            *self.traffic.invariants,
+            self.forks,
+            self._norms,
+            self._archive,
+        )
+        counts = {invariant.name: invariant.checked for invariant in invariants}
         return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
+        """Checks a record at the moment it is stored, and counts the branches that it shows."""
         event = envelope.event
         if envelope.position <= self.position:
             fault = f"{envelope.writer} wrote over a record; {self.position} were acknowledged"
@@ -162,7 +151,7 @@ class WorldChecks:
         self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
 
     def on_warning(self, name: str, text: str) -> None:
-        """A syncer or a merger has warned. Without a fault, only a few warnings can be true."""
+        """Requires a fault for a warning of a syncer or a merger, unless it is true without one."""
         state = self.tape.state
         if text.startswith("waiting for learners"):  # the others still load the model
             is_true = len(state.learners) < max(state.config.quorum, state.config.learners_min)
@@ -176,9 +165,9 @@ class WorldChecks:
 
     def _slower_than_rounds(self) -> set[str]:
         """The learners whose uploads take longer than the pace, so that they must skip rounds."""
-        events = [each.event for each in self.records]
-        paces = [each.pace_seconds for each in events if isinstance(each, RoundOpened)]
-        newest = {each.learner: each for each in events if isinstance(each, DeltaOffered)}
+        events = [record.event for record in self.records]
+        paces = [event.pace_seconds for event in events if isinstance(event, RoundOpened)]
+        newest = {event.learner: event for event in events if isinstance(event, DeltaOffered)}
         return {name for name, offer in newest.items() if offer.upload_seconds > paces[-1]}
 
     def require_fault(self, what: str) -> None:
@@ -190,7 +179,7 @@ class WorldChecks:
             self._started_early.add(process)
 
     def on_failure(self, process: Process, error: Exception) -> None:
-        """A process exited with an error. A bug, or a check of its training loop, is raised."""
+        """Checks the error with which a process exited. A bug, or a broken invariant, is raised."""
         name = process.machine.name
         what = f"{name} exits with {type(error).__name__}: {error}"
         if isinstance(error, InvariantBroken) or not isinstance(error, Failure):
@@ -226,13 +215,14 @@ class WorldChecks:
             self.traffic.on_read(process, key, size_bytes)
 
     def on_put(self, process: Process, key: str, blob: bytes) -> None:
-        """Compares repeated merges.
+        """Notes an upload, and compares the blobs of a merge that is made more than once.
 
         A thread uploads parameters and momentum, the report that names the inputs, and then patch
         and residual; from rules 6 on, only the report and what learners fetch. A difference is
         raised with the next record: here the process would catch it.
         """
-        thread, kind = getcurrent(), blob_kind(key)
+        thread = getcurrent()
+        kind = blob_kind(key)
         if kind == "doctor":
             return
         if process.machine.role == "learner":
@@ -256,248 +246,28 @@ class WorldChecks:
         return ("global",) if ledger.opening.run.codecs.fragment == "fp32" else ()
 
     def _on_report(self, process: Process, report: Report) -> MergeInputs:
+        """Counts the branches that a merge's report shows, and returns the merge's inputs."""
         inputs = (report.round, *(contributor.position for contributor in report.contributors))
         is_merger = process.machine.role == "merger"
         if is_merger:
             self._branches["a merger merges"] += 1
             if self.tape.state.versions[report.fragment] >= report.version:
                 self._branches["a merger merges what is merged already"] += 1
-        if (first := self._merged_by.get(inputs)) is not None:
+        first = self._merged_by.get(inputs)
+        if first is not None:
             self._branches["a merge is made twice"] += 1
-            if is_merger and first.machine.role == "merger" and first.machine != process.machine:
+            are_both_mergers = is_merger and first.machine.role == "merger"
+            if are_both_mergers and first.machine != process.machine:
                 self._branches["two mergers store the same"] += 1
         self._merged_by[inputs] = process
         return inputs
 
     def _compare(self, inputs: MergeInputs, key: str) -> None:
-        made = inputs, blob_kind(key)
-        if made in self._merged_keys:
+        """Notes a difference if the same inputs gave another blob before: a key has the digest."""
+        output = inputs, blob_kind(key)
+        if output in self._merged_keys:
             self.tape.same_bytes.checked += 1
-        if (first := self._merged_keys.setdefault(made, key)) != key:
-            self._different_merge = f"round {inputs[0]} gave {first}, then {key}"
-
-
-@dataclass(slots=True)
-class _Learner:
-    """What is known about a learner id."""
-
-    disk: WorldDisk
-    moved: Counter[str] = field(default_factory=Counter)  # by field of `Traffic`, with retries
-    was_lost: bool = False
-
-
-@dataclass(slots=True)
-class _Incarnation:
-    """What is known about a learner's process."""
-
-    checkpoint_bytes: int = 0  # its own uploads, and those of the tape before its join
-    has_joined: bool = False
-    joined_at: int = 0
-    versions: dict[int, int] = field(default_factory=dict)  # on its disk, by fragment
-    checkpoint_read: tuple[str, str] | None = None  # place and key
-    upload_fault: str | None = None  # "" for an upload within the budget
-
-
-class TrafficChecks:
-    """What is found within a transfer is raised later, since the process itself would catch it."""
-
-    def __init__(
-        self,
-        tape: InvariantChecker,
-        records: Sequence[Envelope],
-        blobs: MemoryStore,
-        branches: Counter[str],
-        damaged_keys: Collection[str],
-    ) -> None:
-        self._disk_use = invariants.DisksSpareDownloads()
-        self._budget = invariants.CheckpointsWithinBudget()
-        self._reports = invariants.TrafficIsCounted()
-        self._restores = invariants.RestoresWhatItNames()
-        self.invariants = self._disk_use, self._budget, self._reports, self._restores
-        self._ledger = tape.ledger
-        self._run = tape.ledger.opening.run.name
-        self._records = records
-        self._blobs = blobs
-        self._damaged_keys = damaged_keys
-        self._branches = branches
-        self._learners: dict[str, _Learner] = {}
-        self._incarnations: dict[Process, _Incarnation] = defaultdict(_Incarnation)
-        self._merges: dict[tuple[int, int], FragmentMerged] = {}  # by fragment and version
-        self._needless_download = ""
-
-    def add_disk(self, learner: str, disk: WorldDisk) -> None:
-        self._learners[learner] = _Learner(disk)
-
-    def disk_of(self, learner: str) -> WorldDisk:
-        if learner not in self._learners:
-            self._learners[learner] = _Learner(WorldDisk(self._run, learner))
-        return self._learners[learner].disk
-
-    def on_record(self, envelope: Envelope) -> None:
-        match event := envelope.event:
-            case FragmentMerged():
-                self._merges[event.fragment, event.version] = event
-            case LearnerLost() if event.learner in self._learners:
-                self._learners[event.learner].was_lost = True
-            case DeltaOffered() | LearnerLeft() if event.traffic is not None:
-                moved = self._learners[event.learner].moved
-                for kind, count in event.traffic:
-                    fault = f"{event.learner} reports {count} {kind}; it has moved {moved[kind]}"
-                    self._reports.require(count <= moved[kind], fault, envelope.position)
-            case _:
-                pass
-        if self._needless_download:
-            self._disk_use.require(False, self._needless_download, envelope.position)
-
-    def check_totals(self, restarted: Collection[str]) -> None:
-        """At the end of a run without faults, in which only the `restarted` lost a count."""
-        for envelope in self._records:
-            event = envelope.event
-            if isinstance(event, LearnerLeft) and event.traffic and event.learner not in restarted:
-                moved = self._learners[event.learner].moved
-                for kind in DOWNLOADS.values():
-                    count = getattr(event.traffic, kind)
-                    fault = f"{event.learner} reports {count} {kind}; it has moved {moved[kind]}"
-                    self._reports.require(count == moved[kind], fault, envelope.position)
-
-    def on_joined(self, process: Process, incarnation: int) -> None:
-        """`join` has returned; `incarnation` is 0 if the run was closed."""
-        name, seen = process.machine.name, self._incarnations[process]
-        seen.has_joined = True
-        seen.joined_at = incarnation
-        if not (incarnation and self._ledger.uses_disks):
-            return
-        earlier = (each.event for each in self._records[:incarnation])
-        seen.checkpoint_bytes += sum(
-            each.manifest.bytes
-            for each in earlier
-            if isinstance(each, CheckpointStored) and each.learner == name
-        )
-        joined = self._records[incarnation - 1].event
-        assert isinstance(joined, LearnerJoined)
-        if joined.moments.position == 1:
-            fault = f"{name} has read {seen.checkpoint_read}, and names {joined.moments!r}"
-            is_named = seen.checkpoint_read in list(self._inherited(joined))
-            self._restores.require(is_named, fault, incarnation)
-        elif joined.moments.position:
-            named = self._records[joined.moments.position - 1].event
-            assert isinstance(named, CheckpointStored | CheckpointWritten)
-            key = checkpoint_key(self._run, named.learner, named.learner_step, named.manifest)
-            expected = joined.moments.place, key
-            fault = f"{name} has read {seen.checkpoint_read}, and names {expected}"
-            self._restores.require(seen.checkpoint_read == expected, fault, incarnation)
-
-    def _inherited(self, joined: LearnerJoined) -> Iterator[tuple[str | None, str]]:
-        """Place and key of the parent's checkpoints that fit what a join in a fork says."""
-        place, is_own = joined.moments.place, joined.moments.source == "own"
-        for name, each in self._ledger.opening.inherited.items():
-            found = each.on_disk if place == "disk" else each.stored
-            if found and (name == joined.learner) == is_own:
-                yield place, checkpoint_key(self._run, name, 0, found.manifests[0])
-
-    def on_stepped(self, process: Process) -> None:
-        """A learner that trains on after an upload was not leaving."""
-        seen = self._incarnations[process]
-        fault, seen.upload_fault = seen.upload_fault, None
-        if fault is not None:
-            self._budget.require(not fault, fault, len(self._records))
-            self._branches["a checkpoint is stored within the budget"] += 1
-
-    def on_warning(self, process: Process, text: str, reason: str) -> None:
-        """A learner may call a patch unusable only if it names one that a fault has damaged."""
-        name = process.machine.name
-        damaged_patches = (key for key in self._damaged_keys if blob_kind(key) == "patch")
-        if text.startswith(BAD_PATCH) and any(key in reason for key in damaged_patches):
-            return
-        for start, excuses in EXCUSES.items():
-            if text.startswith(start):
-                self._check_disk_use(name, not excuses & self.disk_of(name).mishaps, text)
-
-    def on_put(self, process: Process, key: str, size_bytes: int) -> None:
-        """A learner begins an upload."""
-        name, kind = process.machine.name, blob_kind(key)
-        learner, seen = self._learners[name], self._incarnations[process]
-        learner.moved[UPLOADS[kind]] += size_bytes
-        if kind != "checkpoint" or not self._ledger.uses_disks:
-            return
-        seen.checkpoint_bytes += size_bytes
-        spent_bytes, delta_bytes = seen.checkpoint_bytes, learner.moved["deltas_up"]
-        if DELTA_BYTES_PER_CHECKPOINT_BYTE * spent_bytes <= delta_bytes:
-            seen.upload_fault = ""
-        elif not (learner.was_lost and "full" in learner.disk.mishaps):  # its only sign of life
-            seen.upload_fault = f"{name} uploads {spent_bytes} beside {delta_bytes} bytes of deltas"
-
-    def on_read(self, process: Process, key: str, size_bytes: int) -> None:
-        """A learner has begun a download."""
-        name, kind, seen = process.machine.name, blob_kind(key), self._incarnations[process]
-        if kind in DOWNLOADS:
-            self._learners[name].moved[DOWNLOADS[kind]] += size_bytes
-        if kind == "checkpoint":
-            seen.checkpoint_read = "store", key
-
-    def on_request(self, process: Process, key: str) -> None:
-        """A learner asks for a blob."""
-        name, seen = process.machine.name, self._incarnations[process]
-        if blob_kind(key) != "global":
-            return
-        fragment, _ = _version_of(key)
-        if fragment in seen.versions:
-            if seen.has_joined:
-                self._branches["a running learner downloads a whole version"] += 1
-            held = max(seen.versions[fragment], self._applied_version(process, fragment))
-            is_needless = not self.disk_of(name).mishaps and self._has_patches(key, held)
-            self._check_disk_use(name, is_needless, f"downloads {key}, and holds version {held}")
-
-    def on_disk_put(self, process: Process, key: str) -> None:
-        if blob_kind(key) != "global":
-            return
-        fragment, version = _version_of(key)
-        self._incarnations[process].versions[fragment] = version
-        # A whole download removes the older versions first.
-        present = self.disk_of(process.machine.name).blobs.keys(key.rpartition("/")[0] + "/")
-        count = min((version - _version_of(each)[1] for each in present), default=0)
-        count = min(count, version - self._applied_version(process, fragment))
-        if count > 0:
-            self._branches[
-                f"a learner applies {'several patches' if count > 1 else 'a patch'}"
-            ] += 1
-
-    def on_disk_read(self, process: Process, key: str) -> None:
-        seen = self._incarnations[process]
-        if blob_kind(key) == "checkpoint":
-            seen.checkpoint_read = "disk", key
-            return
-        fragment, version = _version_of(key)
-        if fragment not in seen.versions:
-            seen.versions[fragment] = version
-            self._branches["a learner restarts from a version on its disk"] += 1
-
-    def _applied_version(self, process: Process, fragment: int) -> int:
-        """As the process has reported it. It may hold that in memory, and not on its disk."""
-        learner = self._ledger.learners.get(process.machine.name)
-        if learner is None or learner.incarnation != self._incarnations[process].joined_at:
-            return 0
-        return learner.adopted[fragment]
-
-    def _has_patches(self, key: str, held: int) -> bool:
-        """Whether the store has all patches from a version on, in fewer bytes than this blob."""
-        fragment, version = _version_of(key)
-        patches = [self._merges[fragment, each + 1] for each in range(held, version)]
-        keys = [
-            patch_key(self._run, fragment, each.version, each.patch)
-            for each in patches
-            if each.patch is not None
-        ]
-        sizes = [0 if each in self._damaged_keys else self._blobs.size(each) or 0 for each in keys]
-        return all(sizes) and sum(sizes) < (self._blobs.size(key) or 0)
-
-    def _check_disk_use(self, name: str, is_needless: bool, what: str) -> None:
-        self._disk_use.checked += 1
-        if is_needless:
-            self._needless_download = self._needless_download or f"{name}: {what}"
-
-
-def _version_of(key: str) -> tuple[int, int]:
-    """Fragment and version in the key of a whole version, or of a patch."""
-    fragment, name = key.split("/")[-2:]
-    return int(fragment.removeprefix("f")), int(name.partition("-")[0])
+        first_key = self._merged_keys.setdefault(output, key)
+        if first_key != key:
+            round_number, *_ = inputs
+            self._different_merge = f"round {round_number} gave {first_key}, then {key}"

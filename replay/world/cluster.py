@@ -1,4 +1,4 @@
-"""The servers, machines and scripted senders of a world, and the supervisor of its processes.
+"""The servers and machines of a world, and the supervisor of its processes.
 
 Processes run the shipped entry points: `run_syncer`, `run_merger`, and `join` in a training loop.
 """
@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from tempfile import gettempdir
-from typing import Any, cast
+from typing import cast
 
 import torch
 
@@ -25,6 +25,7 @@ from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES
 from replay.world.case import WorldScenario
 from replay.world.checks import WorldChecks
+from replay.world.disk import WorldDiskClient
 from replay.world.draws import Draws
 from replay.world.loop import WorldScheduler
 from replay.world.model import ToyModel, split_tensors
@@ -38,14 +39,10 @@ from replay.world.ports import (
     WorldTape,
 )
 from replay.world.process import Machine, Process, Role
-from replay.world.store import WorldDiskClient, WorldStore, WorldStoreClient
-from streams.codec import encode_event
+from replay.world.store import WorldStore, WorldStoreClient
 from streams.events import (
     DeltaOffered,
-    EvaluationReported,
-    HardshipInjected,
     LearnerMessage,
-    RunClosing,
 )
 from streams.heartbeats import Heartbeat
 
@@ -53,9 +50,6 @@ RESTART_SECONDS = 2.0
 RETURN_SECONDS = 20.0  # until a learner that was asked to stop is started again
 # True warnings also without a fault.
 ABOUT_SLOW_LEARNERS = ("work is refused", "too little work is merged")
-
-EVALUATION_SECONDS = 17
-DUPLICATE_EVERY = 3  # every third evaluation is sent twice
 
 
 class WorldCluster:
@@ -76,11 +70,13 @@ class WorldCluster:
             *(Machine(name, "syncer", scenario.merge_seconds) for name in scenario.syncers),
             *(Machine(name, "merger", scenario.merge_seconds) for name in scenario.mergers),
             *(
-                Machine(each.id, "learner", 0.0, each.transfer_seconds)
-                for each in scenario.learners
+                Machine(learner.id, "learner", 0.0, learner.transfer_seconds)
+                for learner in scenario.learners
             ),
         ]
-        self.disks = {each.id: checks.traffic.disk_of(each.id) for each in scenario.learners}
+        self.disks = {
+            learner.id: checks.traffic.disk_of(learner.id) for learner in scenario.learners
+        }
         self.unfinished = [machine.name for machine in self.machines]
         self.log: list[str] = []
         self.models: dict[Process, ToyModel] = {}
@@ -103,10 +99,11 @@ class WorldCluster:
 
     def start(self, machine: Machine) -> None:
         """Starts a process, even if one of this name is running."""
-        earlier = sum(each.machine.name == machine.name for each in self._processes)
+        earlier = sum(process.machine.name == machine.name for process in self._processes)
         draws = Draws(f"{self.scenario.seed} {machine.name} {earlier}")
         process = Process(self.scheduler, machine, draws, self)
-        if machine.name in self.disks and any(each.machine == machine for each in self.running()):
+        is_doubled = any(other.machine == machine for other in self.running())
+        if machine.name in self.disks and is_doubled:
             self.disks[machine.name].mishaps.add("shared")
         self._processes.append(process)
         self.checks.on_start(process)
@@ -136,20 +133,25 @@ class WorldCluster:
             trap(process, point)
 
     def on_log(self, process: Process, level: str, event: str, **fields: object) -> None:
+        """Writes a process's log line, counts its branch, and has a warning checked."""
         if process.loop.is_dead:
             return
-        name, role = process.machine.name, process.machine.role
+        name = process.machine.name
+        role = process.machine.role
         self.write_log(name, f"{level}: {event} {fields or ''}")
         if branch := LOGGED_BRANCHES.get(event) or LOGGED_BRANCHES.get(f"{role} {event}"):
             self.branches[branch] += 1
         if event == "leaves because the run is silent":  # within `step`, unseen by the loop
             self.checks.on_leaving(cast(int, fields["incarnation"]))
-        if level != "info" and role == "learner":
+        if level == "info":
+            return
+        if role == "learner":
             self.checks.traffic.on_warning(process, event, str(fields.get("reason")))
-        if level != "info" and role != "learner" and not event.startswith(ABOUT_SLOW_LEARNERS):
+        elif not event.startswith(ABOUT_SLOW_LEARNERS):
             self.scheduler.call_later(0.0, self.checks.on_warning, name, event)
 
     def on_exit(self, process: Process, error: Exception | None) -> None:
+        """Checks an exit, and starts the machine's process again unless its work is done."""
         machine = process.machine
         self.write_log(machine.name, f"exits: {error!r}" if error else "exits")
         if error is not None:
@@ -178,23 +180,25 @@ class WorldCluster:
         return machine.role == "merger" and isinstance(error, Orphaned) and not has_syncer
 
     def _main(self, process: Process) -> None:
-        name, run = process.machine.name, self.opening.run
+        """The program of a process: connects its ports, and runs the entry point of its role."""
+        name = process.machine.name
+        run = self.opening.run
         connection = WorldConnection(process, self.network, self.server)
         on_send = partial(self._on_send, process)
         disk = self.disks.get(name)
         backends = Backends(
             tape=WorldTape(connection),
-            inboxes={each: WorldInbox(connection, each, on_send) for each in run.regions},
+            inboxes={region: WorldInbox(connection, region, on_send) for region in run.regions},
             heartbeats=WorldHeartbeats(connection, self._on_heartbeat),
             store=WorldStoreClient(process, self.store, self.checks, self.checks.points),
             calls=WorldCalls(connection),
             host=process.host,
             disk=WorldDiskClient(process, disk, self.checks.traffic) if disk else None,
         )
-        region = next((each.region for each in self.scenario.learners if each.id == name), "home")
+        regions = {learner.id: learner.region for learner in self.scenario.learners}
         here = HereConfig(
             store=self.store.blobs.url,
-            region=region,
+            region=regions.get(name, "home"),
             cache_mb=self.scenario.cache_mb,
             disk=gettempdir(),  # for the unnamed files of versions beyond `cache_mb`
         )
@@ -208,12 +212,14 @@ class WorldCluster:
                 self._train(process, config, backends)
             case "opener":
                 tensors = split_tensors(self.scenario.model())
-                tape, store = backends.tape, backends.store
+                tape = backends.tape
+                store = backends.store
                 process.run(append_opening(config, tensors, tape, store, process.host))
 
     def _train(self, process: Process, config: Config, backends: Backends) -> None:
         """A user's training loop."""
-        learner = next(each for each in self.scenario.learners if each.id == process.machine.name)
+        learners = {learner.id: learner for learner in self.scenario.learners}
+        learner = learners[process.machine.name]
         model = self.scenario.model(process.draws["noise"].getrandbits(32))
         for parameter in model.parameters():  # or its first join would download nothing
             parameter.data += 1
@@ -224,11 +230,13 @@ class WorldCluster:
             process.reach("joined")
             batch = session.cursor or 0
             first = next(model.parameters())
-            plan, was_idle = self.scenario.idle, False
+            plan = self.scenario.idle
+            was_idle = False
             while not session.finished and not process.is_asked_to_stop:
                 self.checks.on_settings_read(session.clock.step, session.settings)
                 process.compute("step", learner.step_seconds)
-                optimizer.state[first]["step"] = batch = batch + 1
+                batch += 1
+                optimizer.state[first]["step"] = batch
                 is_idle = plan is not None and plan.applies(learner.id, session.clock.step)
                 if was_idle and not is_idle:
                     self.branches["idle tensors begin to work"] += 1
@@ -243,6 +251,7 @@ class WorldCluster:
             session.leave("preempted")
 
     def _on_send(self, process: Process, message: LearnerMessage) -> LearnerMessage:
+        """Notes a learner's offer, and returns it poisoned if a fault wants that."""
         if not isinstance(message, DeltaOffered):
             return message
         self.last_offers[process] = message
@@ -250,65 +259,3 @@ class WorldCluster:
             if message.learner == learner:
                 return poison_offer(corruption, self.server.run, message, self.store.blobs)
         return message
-
-
-class WorldClients:
-    """Scripted senders that do not train: the operator, an evaluator and the fault injector.
-
-    They run beside the server, so their messages always reach the inbox.
-    """
-
-    def __init__(self, cluster: WorldCluster) -> None:
-        self._cluster = cluster
-        self._sent: Counter[str] = Counter()
-        self._has_sent_final = False
-
-    def run_evaluator(self, second: int = 1) -> None:
-        """Sends evaluations, and heartbeats until that of the final model is on the tape."""
-        cluster = self._cluster
-        if self._has_sent_final and self._sent["evaluator"] in self._recorded_evaluations():
-            return
-        cluster.server.publish(Heartbeat("evaluator", "evaluator", {}))
-        if second % EVALUATION_SECONDS == 0 and not self._has_sent_final:
-            self._evaluate()
-        cluster.scheduler.call_later(1.0, self.run_evaluator, second + 1)
-
-    def check_evaluations(self) -> None:
-        """At the end of a run."""
-        checks, recorded = self._cluster.checks, self._recorded_evaluations()
-        expected = list(range(1, self._sent["evaluator"] + (1 if self._has_sent_final else 2)))
-        fault = f"the tape has evaluations {recorded} of {len(expected)}"
-        checks.messages.require(recorded == expected, fault, checks.position)
-
-    def request_close(self) -> None:
-        self._put(RunClosing(**self._next_of("operator"), reason="asked"))
-
-    def report_fault(self, kind: str, name: str) -> None:
-        sender, seed = self._next_of("injector"), self._cluster.scenario.seed
-        self._put(HardshipInjected(**sender, hardship=kind, target=name, seed=seed))
-
-    def _evaluate(self) -> None:
-        ledger = self._cluster.checks.tape.ledger
-        self._has_sent_final = ledger.closed is not None
-        message = EvaluationReported(
-            **self._next_of("evaluator"),
-            step=ledger.step,
-            versions=tuple(ledger.versions),
-            tokens=ledger.tokens,
-            loss=1.0,
-            dataset_digest=bytes(32),
-        )
-        for _ in range(2 if message.said % DUPLICATE_EVERY == 0 else 1):
-            self._put(message)
-
-    def _recorded_evaluations(self) -> list[int]:
-        events = (envelope.event for envelope in self._cluster.checks.records)
-        return [event.said for event in events if type(event) is EvaluationReported]
-
-    def _next_of(self, sender: str) -> dict[str, Any]:
-        self._sent[sender] += 1
-        return {"speaker": sender, "life": 1, "said": self._sent[sender]}
-
-    def _put(self, message: EvaluationReported | HardshipInjected | RunClosing) -> None:
-        region = self._cluster.opening.run.regions[-1]
-        self._cluster.server.put(region, message.speaker, message.kind, encode_event(message))

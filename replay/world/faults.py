@@ -21,14 +21,16 @@ from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from replay.world import bad_data
 from replay.world.branches import points_of
-from replay.world.cluster import WorldClients, WorldCluster
+from replay.world.clients import WorldClients
+from replay.world.cluster import WorldCluster
+from replay.world.disk import WorldDisk
 from replay.world.draws import Draws
 from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
 from replay.world.steering import draw_change
-from replay.world.store import GET, PUT, WorldDisk
+from replay.world.store import GET, PUT
 from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.errors import Failure
@@ -64,6 +66,7 @@ class FaultInjector:
             cluster.ensure_running(machine)
 
     def _inject(self, fault: Fault) -> None:
+        """Begins a fault, and schedules its end."""
         cluster = self._cluster
         cluster.checks.had_fault = True
         cluster.branches[f"hardship {fault.kind}"] += 1
@@ -87,9 +90,14 @@ class ActiveFault:
         self._call_later = cluster.scheduler.call_later
 
     def actions(self) -> dict[str, Callable[[], None]]:
-        cluster, choice = self._cluster, self._draws["action"].choice
-        network, store, machines = cluster.network, cluster.store, cluster.machines
-        learners, disks = cluster.running("learner"), list(cluster.disks.values())
+        """What each kind of fault does when it begins."""
+        cluster = self._cluster
+        choice = self._draws["action"].choice
+        network = cluster.network
+        store = cluster.store
+        machines = cluster.machines
+        learners = cluster.running("learner")
+        disks = list(cluster.disks.values())
         return {
             "kill-learner": lambda: self._trap("learner", self._kill_at),
             "kill-syncer": lambda: self._trap("syncer", self._kill_at),
@@ -99,9 +107,7 @@ class ActiveFault:
             "no-quorum": lambda: self._kill(learners[cluster.opening.run.quorum - 1 :]),
             "pause-learner": lambda: self._pause(self._machine("learner").name),
             "pause-syncer": lambda: self._pause(self._machine("syncer").name),
-            "pause-merger": lambda: self._trap(
-                "merger", lambda at, _: self._pause(at.machine.name)
-            ),
+            "pause-merger": lambda: self._trap("merger", self._pause_at),
             "old-syncer": lambda: self._pause(cluster.checks.tape.state.leader),
             "slow-learner": lambda: self._slow("learner"),
             "slow-syncer": lambda: self._slow("syncer"),
@@ -145,9 +151,7 @@ class ActiveFault:
             "quorum-poisoned": self._poison_quorum,
             "late-open": lambda: None,  # `World` delays the opening
             "disk-wiped": lambda: self._harm_disk(WorldDisk.wipe),
-            "disk-damaged": lambda: self._harm_disk(
-                lambda disk: disk.damage(self._draws["damage"])
-            ),
+            "disk-damaged": lambda: self._harm_disk(self._damage_disk),
             "disk-full": lambda: self._set(choice(disks), "is_full", True, False),
             "patch-damaged": self._damage_next_patch,
             "version-lost": self._lose_next_version,
@@ -157,7 +161,7 @@ class ActiveFault:
         }
 
     def _set(self, target: object, name: str, faulty: object, healthy: object) -> None:
-        """Faults that overlap in one attribute end together, with the first of them."""
+        """Sets an attribute while the fault lasts. Faults that share one end with the first."""
         assert hasattr(target, name)
         setattr(target, name, faulty)
         self.undo.callback(setattr, target, name, healthy)
@@ -168,7 +172,7 @@ class ActiveFault:
             self.undo.callback(target.remove, item)
 
     def _machine(self, role: Role) -> Machine:
-        machines = [each for each in self._cluster.machines if each.role == role]
+        machines = [machine for machine in self._cluster.machines if machine.role == role]
         return self._draws["machine"].choice(machines)
 
     # The operator.
@@ -182,13 +186,18 @@ class ActiveFault:
     def _change_at_takeover(self) -> None:
         """One change races with the kill, and one waits in the inbox for the next leader."""
         leader = self._cluster.checks.tape.state.leader
-        dying = [each for each in self._cluster.running("syncer") if each.machine.name == leader]
+        dying = [
+            process for process in self._cluster.running("syncer") if process.machine.name == leader
+        ]
         self._change_settings()
         self._call_later(self._draws["kill"].uniform(0.0, 0.05), self._kill, dying)
         self._call_later(self._draws["again"].uniform(0.1, self._seconds), self._change_settings)
 
     def _change_at_closing(self) -> None:
-        """Outlasts the other faults: changes come while the end is near, and in the last pass."""
+        """Changes settings at random while the end is near, and once in the closing pass.
+
+        It outlasts the other faults.
+        """
         state = self._cluster.checks.tape.state
         is_near = state.step >= self._cluster.scenario.merges and self._draws["near"].random() < 0.1
         if state.closing is not None:
@@ -207,7 +216,8 @@ class ActiveFault:
 
         def trap(process: Process, point: str) -> None:
             nonlocal passes
-            if process.machine.role == role and point in points and not process.loop.is_dead:
+            is_at_point = process.machine.role == role and point in points
+            if is_at_point and not process.loop.is_dead:
                 passes -= 1
                 if passes < 0:
                     self._cluster.traps.remove(trap)
@@ -218,6 +228,9 @@ class ActiveFault:
     def _kill_at(self, process: Process, point: str) -> None:
         self._cluster.branches[f"a {process.machine.role} is killed: {point}"] += 1
         self._cluster.kill(process, self._seconds)
+
+    def _pause_at(self, process: Process, point: str) -> None:
+        self._pause(process.machine.name)
 
     def _kill(self, processes: Iterable[Process]) -> None:
         for process in processes:
@@ -239,7 +252,8 @@ class ActiveFault:
 
     def _ask_to_stop(self) -> None:
         for process in self._cluster.running("learner"):
-            process.is_asked_to_stop |= self._draws["stops"].random() < 0.4
+            if self._draws["stops"].random() < 0.4:
+                process.is_asked_to_stop = True
 
     def _jump_clock(self) -> None:
         seconds = self._draws["jump"].choice((-1e6, -3600.0, 0.5, 7200.0, 1e6))
@@ -257,7 +271,9 @@ class ActiveFault:
         self._add(self._cluster.network.cuts, link)
 
     def _swizzle(self) -> None:
-        machines, cuts = self._cluster.machines, self._cluster.network.cuts
+        """Cuts off half of the machines, each for a span of its own."""
+        machines = self._cluster.machines
+        cuts = self._cluster.network.cuts
         for machine in self._draws["machines"].sample(machines, len(machines) // 2):
             begin, end = sorted(self._draws["span"].uniform(0.0, self._seconds) for _ in range(2))
             for link in product([machine.name], SERVICES, DIRECTIONS):
@@ -273,12 +289,15 @@ class ActiveFault:
         The copy lacks at least one merged round, since the store proves no less. When the fault
         ends, an operator stops all processes and restores the whole tape.
         """
-        cluster, tape = self._cluster, self._cluster.server.tape
-        merged = {each.event.round for each in tape.items if type(each.event) is FragmentMerged}
+        cluster = self._cluster
+        tape = self._cluster.server.tape
+        merged = {
+            record.event.round for record in tape.items if type(record.event) is FragmentMerged
+        }
         ends = [
-            each.position - 1
-            for each in tape.items
-            if type(each.event) is RoundOpened and each.event.round in merged
+            record.position - 1
+            for record in tape.items
+            if type(record.event) is RoundOpened and record.event.round in merged
         ]
         if not ends or cluster.checks.is_log_lost:
             return
@@ -294,23 +313,27 @@ class ActiveFault:
     # Data.
 
     def _harm_disk(self, harm: Callable[[WorldDisk], None]) -> None:
-        """Half of the time the learner is killed too, and so restarts from that disk."""
-        cluster, machine = self._cluster, self._machine("learner")
+        """Harms a learner's disk. Half of the time it is killed too, and so restarts from it."""
+        cluster = self._cluster
+        machine = self._machine("learner")
         cluster.write_log(machine.name, "has its disk harmed")
         harm(cluster.disks[machine.name])
         if self._draws["kill"].random() < 0.5:
-            self._kill(each for each in cluster.running() if each.machine is machine)
+            self._kill(process for process in cluster.running() if process.machine is machine)
+
+    def _damage_disk(self, disk: WorldDisk) -> None:
+        disk.damage(self._draws["damage"])
 
     def _damage_next_patch(self) -> None:
-        """Once its merge is recorded, and before a learner has it."""
+        """Damages the next merge's patch, once that is recorded and before a learner has it."""
         cluster = self._cluster
 
         def damage(process: Process, point: str) -> None:
             if point != "fragment_merged folded":
                 return
             cluster.traps.remove(damage)
-            events = (each.event for each in reversed(cluster.checks.records))
-            merge = next(each for each in events if isinstance(each, FragmentMerged))
+            events = (record.event for record in reversed(cluster.checks.records))
+            merge = next(event for event in events if isinstance(event, FragmentMerged))
             if merge.patch:
                 key = patch_key(cluster.server.run, merge.fragment, merge.version, merge.patch)
                 cluster.write_log("world", f"{key} is damaged")
@@ -319,7 +342,10 @@ class ActiveFault:
         cluster.traps.append(damage)
 
     def _lose_next_version(self) -> None:
-        """While its deltas are above every horizon that is under way, and can still repair it."""
+        """Loses the momentum of a stored version, as soon as one can be repaired from its deltas.
+
+        That needs the deltas to be above every horizon that is under way.
+        """
         cluster = self._cluster
 
         def lose(process: Process, point: str) -> None:
@@ -353,7 +379,9 @@ class ActiveFault:
     def _poison_quorum(self) -> None:
         learners = self._cluster.running("learner")
         self._kill(learners[self._cluster.opening.run.quorum :])
-        self._add(self._cluster.poisoned, *((each.machine.name, "nan") for each in learners[:1]))
+        self._add(
+            self._cluster.poisoned, *((process.machine.name, "nan") for process in learners[:1])
+        )
 
     def _break_model(self) -> None:
         machine = self._machine("learner")
@@ -363,13 +391,15 @@ class ActiveFault:
 
     def _blow_up(self) -> None:
         """Multiplies the parameters of a learner after a few steps, and watches the merged ones."""
-        cluster, checks = self._cluster, self._cluster.checks
+        cluster = self._cluster
+        checks = self._cluster.checks
         versions = VersionReader(checks.blobs)
         steps = self._draws["at once"].choice((0, self._draws["steps"].randrange(30)))
 
         def blow_up(process: Process, point: str) -> None:
             nonlocal steps
-            steps -= point in ("joined", "stepped")
+            if point in ("joined", "stepped"):
+                steps -= 1
             if steps < 0:
                 cluster.traps.remove(blow_up)
                 cluster.write_log(process.machine.name, "blows up")
@@ -391,7 +421,7 @@ class ActiveFault:
             for fragment in range(len(state.fragments)):
                 version = state.version_name(fragment)
                 arrays += read_tensors(versions.whole(version), *version.weights_blob).values()
-            return float(np.max([np.abs(each).max() for each in arrays]))
+            return float(np.max([np.abs(array).max() for array in arrays]))
 
         cluster.traps.append(blow_up)
 
@@ -410,9 +440,9 @@ def check_torn_recording(run: str, records: Sequence[Envelope], random: Random) 
     header = TapeFileHeader(run, "memory://world")
     with TemporaryDirectory(prefix="world-") as folder:
         path = Path(folder) / "run.tape"
-        half = random.randrange(1, len(records) + 1)
+        written = random.randrange(1, len(records) + 1)
         writer = open_writer(path, header)
-        writer.append(records[:half])
+        writer.append(records[:written])
         writer.close()
         whole = path.read_bytes()
         path.write_bytes(whole[: -random.randrange(1, TORN_BYTES_MAX)])

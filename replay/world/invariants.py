@@ -1,9 +1,4 @@
-"""Invariants that hold in a simulation, whose learners are honest and whose faults are known.
-
-Once the outer momentum overshoots, a sound delta of an older version opposes the others. The
-direction gate of rules 1 to 4 cannot tell it from a reversed one, and its strike can quarantine the
-learner. Released rules do not change, so `StaleVerdictsAreRare` excuses that for them alone.
-"""
+"""Invariants that hold in a simulation, whose learners are honest and whose faults are known."""
 
 from __future__ import annotations
 
@@ -30,6 +25,10 @@ VERDICTS_SHARE_MAX = 0.1  # of the judged deltas
 class StaleVerdictsAreRare(Invariant):
     """Before the first fault, no delta is left out for its direction. Under rules 1 to 4, at most 8
     and a tenth of all deltas are left out as stale.
+
+    Once the outer momentum overshoots, a sound delta of an older version opposes the others. The
+    direction gate of rules 1 to 4 cannot tell it from a reversed one, and its strike can quarantine
+    the learner. Released rules do not change, so this is excused for them alone.
     """
 
     name = "stale verdicts are rare"
@@ -44,7 +43,8 @@ class StaleVerdictsAreRare(Invariant):
         self._was_quorum_lowered = False
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        match event := envelope.event:
+        event = envelope.event
+        match event:
             case FragmentMerged() | MergeAbandoned():
                 self._count(event, envelope.position)
             case LearnerLost(reason="quarantined") if self._verdicts[event.incarnation]:
@@ -62,20 +62,23 @@ class StaleVerdictsAreRare(Invariant):
         return self._was_quorum_lowered and warning.endswith("after a quarantine")
 
     def is_stale(self, position: int) -> bool:
-        """Also if its base is the newest, but most of its steps were carried over to that base."""
-        ledger, offer = self._ledger, self._ledger.offers[position]
+        """Whether an offer's base is old, or most of its steps were carried over to that base."""
+        ledger = self._ledger
+        offer = self._ledger.offers[position]
         return offer.base_version < ledger.versions[offer.fragment] or position in ledger.carried
 
     def _count(self, event: FragmentMerged | MergeAbandoned, position: int) -> None:
+        """Counts a merge's deltas and its verdicts on direction, and checks their ratio."""
         self._judged += len(event.left_out)
-        self._judged += len(event.contributions) if isinstance(event, FragmentMerged) else 0
-        for each in event.left_out:
-            offer = self._ledger.offers[each.position]
-            if not each.reason.startswith("direction"):
+        if isinstance(event, FragmentMerged):
+            self._judged += len(event.contributions)
+        for excluded in event.left_out:
+            offer = self._ledger.offers[excluded.position]
+            if not excluded.reason.startswith("direction"):
                 continue
-            fault = f"a sound delta of {offer.learner} is left out: {each.reason}"
+            fault = f"a sound delta of {offer.learner} is left out: {excluded.reason}"
             self.require(self._ledger.rules < 5, fault, position)
-            if self.is_stale(each.position):
+            if self.is_stale(excluded.position):
                 self._branches["a stale delta points elsewhere"] += 1
                 self._verdicts[offer.incarnation] += 1
         count = self._verdicts.total()
@@ -132,9 +135,9 @@ class HonestNormsPass(Invariant):
         event = envelope.event
         if isinstance(event, FragmentMerged | MergeAbandoned) and ledger.rules >= 4:
             extreme = {
-                ledger.offers[each.position].learner: each.reason
-                for each in event.left_out
-                if each.reason.startswith("extreme norm")
+                ledger.offers[excluded.position].learner: excluded.reason
+                for excluded in event.left_out
+                if excluded.reason.startswith("extreme norm")
             }
             self.require(not extreme, f"honest deltas are left out: {extreme}", envelope.position)
 
@@ -173,11 +176,12 @@ class ResidualsMergedOnce(Invariant):
 
     def __init__(self) -> None:
         super().__init__()
-        self._merged: dict[int, tuple[str, int]] = {}
+        self._merged: dict[int, tuple[str, int]] = {}  # learner and fragment, by a delta's position
         self._merged_with: dict[int, int] = {}  # residual -> the merged delta that contained it
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
+        position = envelope.position
         if isinstance(event, DeltaOffered):
             owner = event.learner, event.fragment
             for residual in event.residuals:
@@ -235,26 +239,36 @@ class ForkContinuesParent(Invariant):
     def check_opening(
         self, fork: Opening, parent: Ledger, step: int, data_step: int, position: int
     ) -> None:
-        """The newest merge stands for the end of the tape."""
+        """Checks a fork's opening against its parent at merge `step`, with the data of `data_step`.
+
+        The newest merge stands for the end of the tape.
+        """
         states = self._states | {parent.step: self._state_of(parent)}
         expected = states[step] | {"cursors": states[data_step]["cursors"]}
         if fork.run.codecs.fragment == "fp32":
             expected["residuals"] = {}
-        cursors = {name: each.cursor for name, each in fork.inherited.items()}
-        for key, found in (self._state_of(Ledger(fork)) | {"cursors": cursors}).items():
+        cursors = {name: learner.cursor for name, learner in fork.inherited.items()}
+        fork_state = self._state_of(Ledger(fork)) | {"cursors": cursors}
+        for key, found in fork_state.items():
             fault = f"the {key} of a fork at merge {step}: {found}, not {expected[key]}"
             self.require(found == expected[key], fault, position)
-        taken = [at for x in fork.inherited.values() for at in (x.stored, x.on_disk) if at]
-        fault = f"a fork at merge {step} has later optimizer state: {taken}"
-        self.require(all(each.step <= step for each in taken), fault, position)
+        checkpoints = [
+            checkpoint
+            for learner in fork.inherited.values()
+            for checkpoint in (learner.stored, learner.on_disk)
+            if checkpoint
+        ]
+        fault = f"a fork at merge {step} has later optimizer state: {checkpoints}"
+        self.require(all(checkpoint.step <= step for checkpoint in checkpoints), fault, position)
 
     @staticmethod
     def _state_of(ledger: Ledger) -> dict[str, object]:
+        """What a fork must take over, by name."""
         return {
             "versions": tuple(ledger.versions),
             "parameters": tuple(ledger.parameters),
             "momentum": tuple(ledger.momentum),
-            "residuals": {index: each for index, each in ledger.residuals.items() if each},
+            "residuals": {index: blob for index, blob in ledger.residuals.items() if blob},
             "tokens": ledger.tokens,
-            "cursors": {name: each.cursor for name, each in ledger.learners.items()},
+            "cursors": {name: learner.cursor for name, learner in ledger.learners.items()},
         }

@@ -42,6 +42,7 @@ class WorldScheduler:
     def __init__(self) -> None:
         self.now = 0.0
         self.ready: deque[ScheduledCall] = deque()
+        # A heap of time, number and call. Plain tuples, since this is the hottest loop.
         self._timers: list[tuple[float, int, ScheduledCall]] = []
         self._order = count()
 
@@ -56,8 +57,10 @@ class WorldScheduler:
     def run_for(self, seconds: float) -> None:
         """Runs all callbacks of the next `seconds`. Raises what a callback raises."""
         deadline = self.now + seconds
-        ready, timers = self.ready, self._timers
-        outer = running = asyncio._get_running_loop()
+        ready = self.ready
+        timers = self._timers
+        outer = asyncio._get_running_loop()
+        running = outer
         busy = 0
         try:
             while ready or (timers and timers[0][0] <= deadline):
@@ -71,12 +74,14 @@ class WorldScheduler:
                         self.now = when
                 if handle.callback is None:
                     continue
-                if (loop := handle.loop) is not None:
-                    if loop.held is not None:
+                loop = handle.loop
+                if loop is not None:
+                    if loop.held is not None:  # its process is paused
                         loop.held.append(handle)
                         continue
                     if loop is not running:
-                        asyncio._set_running_loop(running := loop)
+                        running = loop
+                        asyncio._set_running_loop(loop)
                 self.now += TICK_SECONDS
                 handle.callback(*handle.args)
         finally:

@@ -19,7 +19,8 @@ from decodiloco.fragments.layout import Layout
 from decodiloco.fragments.partition import partition
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 
-PULL, NOISE = np.float32(0.05), np.float32(0.01)
+PULL = np.float32(0.05)
+NOISE = np.float32(0.01)
 ELEMENTS = 17  # of a fragment: a 3 x 4 matrix and an embedding of 5 rows, which has its own rule
 COLUMNS = 32  # of the large tensors
 STILL_ROWS = 20  # at the end of the table: more than two blocks of q4 and q2
@@ -63,16 +64,20 @@ class ToyModel(nn.Module):
         large = fragments * rows * COLUMNS
         size = large + fragments * ELEMENTS
         start, self._goal, self._noise = _shared_arrays(seed, size)
-        self.values, self._offsets = start.copy(), random.Random(noise_seed)
+        self.values = start.copy()
+        self._offsets = random.Random(noise_seed)
         moves = np.ones((fragments, ELEMENTS), np.float32)
-        moves[:, -1] = moves[0, 12:] = 0
+        moves[:, -1] = 0
+        moves[0, 12:] = 0
         self._moves = np.concatenate((np.ones(large, np.float32), moves.reshape(-1)))
+        # Each bfloat16 tensor, after the float32 view of `values` in which its step is computed.
         self._rounded: list[tuple[torch.Tensor, torch.Tensor]] = []
         values = torch.from_numpy(self.values)
         for index, part in enumerate(values[large:].view(fragments, ELEMENTS)):
-            matrix, column = part[:12].view(3, 4), part[12:].view(5, 1)
+            matrix = part[:12].view(3, 4)
+            column = part[12:].view(5, 1)
             if index == 1:
-                self._rounded.append((column, column := column.bfloat16()))
+                column = self._as_bfloat16(column)
             self.register_parameter(f"matrix{index}", nn.Parameter(matrix))
             self.add_module(f"embedding{index}", nn.Embedding(5, 1, _weight=column))
         self._parts: dict[str, slice | npt.NDArray[np.intp]] = {"model": slice(size)}
@@ -85,20 +90,23 @@ class ToyModel(nn.Module):
                 "wide": slice(table.numel(), large),
                 "rows": _idle_rows(large),
             }
-            self._rounded.append((wide, wide := wide.bfloat16()))
+            wide = self._as_bfloat16(wide)
             self.table = nn.Embedding(len(table), COLUMNS, _weight=table)
             self.wide = nn.Parameter(wide)
 
+    def _as_bfloat16(self, exact: torch.Tensor) -> torch.Tensor:
+        rounded = exact.bfloat16()
+        self._rounded.append((exact, rounded))
+        return rounded
+
     def train_step(self, idle: IdlePlan | None = None) -> float:
-        """Returns the largest distance as the loss, which no order of summation can change."""
+        """Takes one step. The loss is the largest distance, which no summation order changes."""
         for exact, rounded in self._rounded:
             exact.copy_(rounded)
         step = self._goal - self.values
         step *= self._moves
-        loss, offset = (
-            float(np.maximum.reduce(np.abs(step))),
-            self._offsets.randrange(NOISE_OFFSETS),
-        )
+        loss = float(np.maximum.reduce(np.abs(step)))
+        offset = self._offsets.randrange(NOISE_OFFSETS)
         step *= PULL
         step += self._noise[offset : offset + step.size]
         step *= self._moves
@@ -138,13 +146,15 @@ def split_tensors(model: ToyModel) -> TrainedTensors:
 @contextmanager
 def seeded_global_generators() -> Iterator[None]:
     """Fixes the random states of Python, numpy and torch, which every checkpoint contains."""
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    torch_state = torch.get_rng_state()
     random.seed(0)
     np.random.seed(0)
     torch.default_generator.manual_seed(0)
     try:
         yield
     finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])
-        torch.set_rng_state(states[2])
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        torch.set_rng_state(torch_state)

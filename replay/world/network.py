@@ -18,7 +18,7 @@ from streams.errors import Failure, ServerUnreachable
 
 Service = Literal["nats", "store"]
 Direction = Literal["to", "from"]
-NetworkLink = tuple[str, Service, Direction]
+NetworkLink = tuple[str, Service, Direction]  # with the name of a machine
 
 DELAY_SECONDS = 0.01
 FAULT_SHARE = 0.3  # of the requests, messages or blobs that a fault hits while it lasts
@@ -70,13 +70,13 @@ class Network:
         """
         process.check_alive()
         service, name, timeout_seconds = kind
-        there, back = self.delay(process, service, name), self.delay(process, service, name)
+        there = self.delay(process, service, name)
+        back = self.delay(process, service, name)
         loss = self._draw_loss(process, kind) if self.is_open(process, service, "to") else "request"
         if loss == "late":
             there += timeout_seconds * (1 + process.draws["overdue"].random())
-        is_answered = (
-            not loss and there + back < timeout_seconds and self.is_open(process, service, "from")
-        )
+        is_in_time = there + back < timeout_seconds
+        is_answered = not loss and is_in_time and self.is_open(process, service, "from")
 
         def arrive() -> None:
             try:
@@ -98,6 +98,7 @@ class Network:
             process.loop.call_later(timeout_seconds, settle, error)
 
     def _draw_loss(self, process: Process, kind: RequestKind) -> str:
+        """What happens to a request: "request" or "answer" is lost, it is "late", or "" nothing."""
         if kind not in self.lossy or process.draws[f"loses {kind.name}"].random() >= FAULT_SHARE:
             return ""
         return process.draws[f"loss of {kind.name}"].choice(("request", "answer", "late"))

@@ -1,6 +1,6 @@
-"""The ports of `streams` for a simulated process, with the time-outs of the NATS client.
+"""The simulated NATS server, and the ports of `streams` with which a process reaches it.
 
-`WorldServer` is what the simulated NATS server holds: the tape, the inboxes and the subscriptions.
+They have the time-outs of the NATS client.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class WorldConnection:
         self, stream: WorldStream[T], after: int, learner: str | None = None
     ) -> tuple[list[T], int]:
         """Waits for items after an offset; returns those for this follower and the next offset."""
-        process, network = self.process, self.network
+        process = self.process
+        network = self.network
         process.check_alive()
         arrived = process.loop.create_future()
 
@@ -76,11 +77,12 @@ class WorldConnection:
         end = len(stream.items)
         if end < after:
             raise truncated_error("the stream", after, end)
-        return [
+        items = [
             stream.items[offset]
             for offset in range(after, end)
             if learner is None or stream.audiences[offset] in (None, learner)
-        ], end
+        ]
+        return items, end
 
 
 class _WorldPort:
@@ -100,6 +102,7 @@ class WorldTape(_WorldPort):
     """A `Tape`. It also notes which records were sent and which acknowledged."""
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
+        """Sends a batch, passing the kill points around it. Without an answer it is unknown."""
         for envelope in batch:
             self._process.reach(f"{envelope.event.kind} composed")
         positions = {envelope.digest: envelope.position for envelope in batch}
@@ -135,6 +138,7 @@ class WorldTape(_WorldPort):
         return await self._connection.request(READ, lambda: len(self._server.tape.items))
 
     def _store(self, batch: Sequence[Envelope]) -> AppendOutcome:
+        """At the server: appends a batch, and checks that an acknowledged one is stored."""
         self._check_space()
         outcome = self._server.append(batch)
         if isinstance(outcome, Appended):  # at once: the writer's next record would hide the cause
@@ -175,9 +179,11 @@ class WorldInbox(_WorldPort):
                 self._process.reach("inbox read")
 
     def _store(self, message: LearnerMessage, payload: bytes) -> int:
+        """At the server: puts a message into the inbox, under a fault perhaps twice."""
         self._check_space()
         put = partial(self._server.put, self.region, sender_of(message), message.kind, payload)
-        network, draws = self._network, self._process.draws
+        network = self._network
+        draws = self._process.draws
         if self._server.duplicates_messages and draws["is doubled"].random() < FAULT_SHARE:
             network.branches["a letter comes twice"] += 1
             network.scheduler.call_later(draws["doubled after"].choice((0.0, 3.0, 30.0)), put)
@@ -203,6 +209,7 @@ class WorldHeartbeats(_WorldPort):
             self._on_send(heartbeat)
 
     async def listen(self) -> AsyncGenerator[Heartbeat]:
+        """Yields the heartbeats that reach this process, until it is closed."""
         process = self._process
         queue: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
 
@@ -279,7 +286,8 @@ class WorldStream[T]:
 
     def wake(self, learner: str | None = None) -> None:
         """Wakes the followers that an item for this learner concerns."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for follower, wake in waiting:
             if learner is None or follower in (None, learner):
                 wake()
@@ -288,9 +296,10 @@ class WorldStream[T]:
 
 
 class WorldServer:
-    """`on_record` sees each record at the moment it is stored.
+    """What the NATS server holds: the tape, the inboxes and the subscriptions.
 
-    `attempted` and `acknowledged` are the writers' own view (digest: position), for checks.
+    `on_record` sees each record at the moment it is stored. `attempted` and `acknowledged` are the
+    writers' own view (digest: position), for checks.
     """
 
     def __init__(self, run: RunConfig, on_record: Callable[[Envelope], None]) -> None:
@@ -306,6 +315,7 @@ class WorldServer:
         self._on_record = on_record
 
     def append(self, batch: Sequence[Envelope]) -> Appended | AppendRefused:
+        """Stores a batch if it continues the tape, and refuses it otherwise."""
         assert 1 <= len(batch) <= BATCH_MAX
         if batch[0].position != len(self.tape.items) + 1:
             return AppendRefused(f"the tape ends at {len(self.tape.items)}")

@@ -110,7 +110,7 @@ class Process:
         self.threads.sleep(seconds)
 
     def kill(self) -> None:
-        """Like SIGKILL. Tasks and threads are unwound, but their cleanup reaches no port or log."""
+        """Ends the process like SIGKILL. Its tasks and threads unwind, but reach no port or log."""
         if not self.loop.is_dead:
             self.loop.is_dead = True
             self.loop.resume()
@@ -216,11 +216,13 @@ class VirtualThreads:
         if self._loop.is_dead:
             return
         if not self._idle:
-            self._idle.append(greenlet(self._run))
-            self._threads += self._idle
+            thread = greenlet(self._run)
+            self._idle.append(thread)
+            self._threads.append(thread)
         self._idle.pop().switch(function)
 
     def _run(self, function: Callable[[], None]) -> None:
+        """The body of a thread: runs a function, then waits idle for the next."""
         try:
             with suppress(CancelledError):
                 while True:
@@ -255,9 +257,11 @@ class VirtualExecutor(Executor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Cancels queued calls; running ones continue, as in a real thread."""
         while self._queue:
-            self._queue.popleft()[0].cancel()
+            future, _ = self._queue.popleft()
+            future.cancel()
 
     def _drain(self) -> None:
+        """The work of one thread: runs queued calls until there is none."""
         while self._queue:
             future, call = self._queue.popleft()
             if future.set_running_or_notify_cancel():

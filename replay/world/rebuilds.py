@@ -49,6 +49,7 @@ class ArchiveAllowsDeletions(Invariant):
         return ""
 
     def _read_new_segments(self, records: Sequence[Envelope]) -> None:
+        """Checks that new segments continue the archive, and takes in their records."""
         for name in list_segments(self._store, self._run):
             if name.key in self._segments:
                 continue
@@ -64,7 +65,7 @@ class ArchiveAllowsDeletions(Invariant):
 
 
 def rebuild_promised_states(tape: InvariantChecker, store: BlobStore) -> None:
-    """A reader that has only the store must give every promised version, with its digests."""
+    """Checks that a reader with only the store rebuilds every promised version."""
     versions = VersionReader(store)
     for merge in tape.promises.promised():
         version = version_name(tape.ledger, merge)

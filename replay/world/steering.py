@@ -17,7 +17,7 @@ SPEAKER = "steerer"
 
 
 def possible_values(opened: RunConfig, step: int) -> dict[str, Sequence[object]]:
-    """By key. None of them slows the run down much, and some must be refused."""
+    """The values that an operator may set, by key. None slows the run much; some are refused."""
     return {
         "training.lr": (1e-4, 3e-3, 0.01),
         "training.schedule": ("wsd", "linear", "cubic"),
@@ -66,9 +66,11 @@ class SettingsFollowTheRound(Invariant):
         self._highest = 0
 
     def on_record(self, envelope: Envelope) -> None:
-        match event := envelope.event:
+        """Notes the changes of the learning rate, and the round of each merge."""
+        event = envelope.event
+        match event:
             case SettingsChanged():
-                rates = (each.value for each in event.values if each.key == "training.lr")
+                rates = (change.value for change in event.values if change.key == "training.lr")
                 self._rates += [(event.round, float(rate)) for rate in rates]
             case FragmentMerged():
                 self._highest = max(self._highest, event.round)
@@ -77,9 +79,18 @@ class SettingsFollowTheRound(Invariant):
                 pass
 
     def on_step(self, opened: RunConfig, step: int, settings: RunConfig, position: int) -> None:
-        """Rounds may be merged out of order, and a learner need not have the earlier merges yet."""
-        first, last = self._rounds.get(step, (0, 0))
-        before = [opened.training.lr, *(rate for since, rate in self._rates if since <= first)]
-        allowed = [before[-1], *(rate for since, rate in self._rates if first < since <= last)]
+        """Checks the learning rate that a learner reads after merge `step`.
+
+        Rounds may be merged out of order, and a learner need not have the earlier merges yet.
+        """
+        merged_round, highest_round = self._rounds.get(step, (0, 0))
+        before = [
+            opened.training.lr,
+            *(rate for since, rate in self._rates if since <= merged_round),
+        ]
+        allowed = [
+            before[-1],
+            *(rate for since, rate in self._rates if merged_round < since <= highest_round),
+        ]
         fault = f"at merge {step} a learner reads the lr {settings.training.lr}, not {allowed}"
         self.require(settings.training.lr in allowed, fault, position)

@@ -1,8 +1,4 @@
-"""The simulated object store, and the port through which a process's threads reach it.
-
-`WorldDisk` is a learner's simulated disk, and `WorldDiskClient` the port through which its
-processes reach it.
-"""
+"""The simulated object store, and the port through which a process's threads reach it."""
 
 from __future__ import annotations
 
@@ -22,8 +18,6 @@ from streams.errors import Failure
 TIMEOUT_SECONDS = 2.0
 PUT = RequestKind("store", "put", TIMEOUT_SECONDS)
 GET = RequestKind("store", "transfer", TIMEOUT_SECONDS)
-
-WRITE_SECONDS = {"global": 0.01, "checkpoint": 0.25}  # only checkpoints are synced
 
 
 class StoreObserver(Protocol):
@@ -56,6 +50,7 @@ class WorldStore:
         self._damaged = damaged
 
     def answer[T](self, draws: Draws, operation: Callable[[], T]) -> T:
+        """The result of an operation, unless a fault makes the store answer with an error."""
         if self.denies:
             raise StoreDenied(f"store {self.blobs.url}: 403 Forbidden")
         if self.error_share and draws["store error"].random() < self.error_share:
@@ -64,6 +59,7 @@ class WorldStore:
         return operation()
 
     def put(self, draws: Draws, key: str, blob: bytes) -> None:
+        """Stores a blob. A fault may refuse it, or damage a new delta; what is damaged stays so."""
         if self.is_full:
             raise StoreUnreachable(f"store {self.blobs.url}: no space left on device")
         if key in self._damaged and blob_kind(key) != "outer":
@@ -90,7 +86,8 @@ class WorldStore:
         self._damaged.add(key)
         blob = bytes(self.blobs.read(key, 0, size_bytes))
         self.blobs.delete(key)
-        if blob := damaged_copy(blob, random.choice(("corrupt", "torn", "missing")), random):
+        blob = damaged_copy(blob, random.choice(("corrupt", "torn", "missing")), random)
+        if blob:
             self.blobs.put(key, [blob])
 
 
@@ -123,6 +120,7 @@ class WorldStoreClient:
         self._reach_point_of("stored", key)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """Reads a range. The first of a blob takes a transfer and a request, in virtual time."""
         read = partial(self._store.blobs.read, key, start, stop)
         self._process.check_alive()
         if start:  # a later range of a small blob takes no time, but may fail
@@ -157,7 +155,8 @@ class WorldStoreClient:
         """Nothing is held open."""
 
     def _reach_point_of(self, operation: str, key: str) -> None:
-        if self._points and (point := self._points.get((operation, key))):
+        point = self._points.get((operation, key)) if self._points else None
+        if point:
             self._process.reach(point)
 
     def _transfer(self, key: str) -> None:
@@ -169,7 +168,9 @@ class WorldStoreClient:
             self._process.compute(blob_kind(key), seconds, self._store.slowness)
 
     def _request[T](self, kind: RequestKind, operation: Callable[[], T]) -> T:
-        threads, store = self._process.threads, self._store
+        """Runs an operation at the store, and blocks the calling thread until the answer."""
+        threads = self._process.threads
+        store = self._store
         store.network.request(
             self._process,
             kind,
@@ -184,9 +185,12 @@ class WorldStoreClient:
 
 def blob_kind(key: str) -> str:
     """The part of a key after the name of the run, such as delta; or patch or residual."""
-    kind = key.split("/", 2)[1]
-    coded = {"global": "patch", "outer": "residual"}.get(kind)
-    return coded if coded and f"-{coded}-" in key else kind
+    _, kind, *_ = key.split("/")
+    if kind == "global" and "-patch-" in key:
+        return "patch"
+    if kind == "outer" and "-residual-" in key:
+        return "residual"
+    return kind
 
 
 def damaged_copy(blob: bytes, damage: str, random: Random) -> bytes:
@@ -194,98 +198,5 @@ def damaged_copy(blob: bytes, damage: str, random: Random) -> bytes:
     offset = random.randrange(1, len(blob))
     if damage == "missing":
         return b""
-    flipped = bytes([blob[offset] ^ 1 << random.randrange(8)])
+    flipped = bytes([blob[offset] ^ (1 << random.randrange(8))])
     return blob[:offset] + (b"" if damage == "torn" else flipped + blob[offset + 1 :])
-
-
-class WorldDisk:
-    """Outlasts the processes of its machine.
-
-    `mishaps` has all that has ever happened to it: "full", "lost" blobs, or "shared" by two
-    processes, each of which deletes what the other has written.
-    """
-
-    def __init__(self, run: str, learner: str) -> None:
-        self._prefix = f"{run}/"
-        self.blobs = MemoryStore(f"disk-{learner}")
-        self.is_full = False
-        self.mishaps: set[str] = set()
-
-    def wipe(self) -> None:
-        self.mishaps.add("lost")
-        for key in self.blobs.keys(self._prefix):
-            self.blobs.delete(key)
-
-    def damage(self, random: Random) -> None:
-        """Truncates about half of the blobs, or flips one of their bits."""
-        self.mishaps.add("lost")
-        for key in self.blobs.keys(self._prefix):
-            blob = self.read(key)
-            if len(blob) > 1 and random.random() < 0.5:
-                self.replace(key, damaged_copy(blob, random.choice(("corrupt", "torn")), random))
-
-    def read(self, key: str) -> bytes:
-        return bytes(self.blobs.read(key, 0, self.blobs.size(key) or 0))
-
-    def replace(self, key: str, blob: bytes) -> None:
-        self.blobs.delete(key)
-        self.blobs.put(key, [blob])
-
-
-class DiskObserver(Protocol):
-    """What checks see of a disk."""
-
-    def on_disk_put(self, process: Process, key: str) -> None:
-        """The disk is about to take a blob."""
-
-    def on_disk_read(self, process: Process, key: str) -> None:
-        """The process begins to read a blob."""
-
-
-class WorldDiskClient:
-    """A `BlobStore` like `DiskStore`: a put is atomic, and replaces a blob that may be damaged."""
-
-    def __init__(self, process: Process, disk: WorldDisk, observer: DiskObserver) -> None:
-        self.url = disk.blobs.url
-        self._process = process
-        self._disk = disk
-        self._observer = observer
-
-    def put(self, key: str, parts: Sequence[Part]) -> None:
-        self._check_space()
-        blob = b"".join(JoinedParts(parts))
-        self._process.compute("disk write", WRITE_SECONDS[blob_kind(key)])
-        self._check_space()
-        self._observer.on_disk_put(self._process, key)
-        self._disk.replace(key, blob)
-        self._process.reach(f"{blob_kind(key)} written")
-
-    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        self._process.check_alive()
-        part = self._disk.blobs.read(key, start, stop)
-        if not start:
-            self._observer.on_disk_read(self._process, key)
-        return part
-
-    def size(self, key: str) -> int | None:
-        return self._disk.blobs.size(key)
-
-    def keys(self, prefix: str) -> list[str]:
-        return self._disk.blobs.keys(prefix)
-
-    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
-        return self._disk.blobs.keys_after(prefix, after, limit)
-
-    def delete(self, key: str) -> None:
-        self._process.check_alive()
-        self._disk.blobs.delete(key)
-        self._process.reach(f"{blob_kind(key)} erased")
-
-    def close(self) -> None:
-        """Nothing is held open."""
-
-    def _check_space(self) -> None:
-        self._process.check_alive()
-        if self._disk.is_full:
-            self._disk.mishaps.add("full")
-            raise StoreUnreachable(f"store {self.url}: no space left on device")

@@ -15,16 +15,17 @@ class VersionPoints(dict[tuple[str, str], str]):
         self._keys: dict[tuple[int, int], list[str]] = {}  # by fragment and version
 
     def on_record(self, ledger: Ledger, envelope: Envelope) -> None:
-        """`ledger` has the records before this one."""
+        """Adds the points on the blobs that a record names. `ledger` has the earlier records."""
         run = ledger.opening.run.name
-        match event := envelope.event:
+        event = envelope.event
+        match event:
             case FragmentMerged(stored="patch"):
                 for position in event.contributions:
                     if offer := ledger.offers.get(position):  # else an invariant is about to break
                         self["read", key_of_offer(run, offer)] = "merged delta read"
-                made = blobs_made_by(run, event)
+                key_of = {name: key for name, (key, _) in blobs_made_by(run, event).items()}
                 names = ("parameters", "momentum", "residual") if event.residual else ("momentum",)
-                keys = [made[name][0] for name in names]
+                keys = [key_of[name] for name in names]
                 self._keys[event.fragment, event.version] = keys
                 self._add("version", "stored", keys)
             case VersionStored():
