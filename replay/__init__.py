@@ -16,6 +16,7 @@ __all__ = ["open_tape", "state_at"]
 
 
 def __getattr__(name: str) -> Any:
+    """Imports a public function on first use, so that importing the package stays cheap."""
     if name == "open_tape":
         from replay.tape.source import open_tape
 

@@ -213,6 +213,7 @@ def _lines(result: Campaign, seconds: float) -> Iterator[str]:
 
 
 def _as_json(result: Campaign, seconds: float) -> dict[str, object]:
+    """The fields that `replay simulate --json` prints."""
     return {
         "ok": result.ok,
         "seeds": result.seeds,

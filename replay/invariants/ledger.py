@@ -150,6 +150,7 @@ class Ledger:
     closed: RunClosed | None = None
 
     def __post_init__(self) -> None:
+        """Starts from what the run was created with; in a fork, that is its parent's state."""
         opening = self.opening
         self.config = opening.run
         self.quorum = opening.run.quorum

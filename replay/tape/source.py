@@ -374,6 +374,7 @@ class SinglePass:
     unsealed: bool = False
 
     def __iter__(self) -> Iterator[Envelope]:
+        """Yields the records, and reports progress. Sets `unsealed` if the file has no seal."""
         with closing(self.source.open_reader()) as reader:
             total = 0 if self.source.path else reader.last  # a file would be read twice for it
             try:

@@ -151,6 +151,7 @@ def false_messages(draws: Draws, opening: Opening) -> Iterator[RawMessage]:
 
 
 def _join(name: str, layout: bytes, region: str, versions: tuple[int, ...]) -> LearnerJoined:
+    """A join message of a new learner, with these claims about the run."""
     return LearnerJoined(
         learner=name,
         slot=3,
@@ -168,6 +169,7 @@ def _join(name: str, layout: bytes, region: str, versions: tuple[int, ...]) -> L
 
 
 def _checkpoint(name: str, incarnation: int) -> CheckpointStored:
+    """A well-formed message that names a checkpoint which was never stored."""
     manifest = Manifest(bytes=1, digest=bytes(32), codec="raw")
     return CheckpointStored(
         learner=name,
