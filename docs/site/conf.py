@@ -29,6 +29,9 @@ html_static_path = ["static"]
 html_css_files = ["site.css"]
 html_show_copyright = html_copy_source = html_use_index = False
 
+# Their tables of constants and invariants would crowd the guides out of a user's search results.
+UNSEARCHED = "docs/contributing/times", "docs/contributing/simulation"
+
 ALGORITHM = """
 ## The source of algorithm.py
 
@@ -54,6 +57,8 @@ def complete_page(app: Any, name: str, source: list[str]) -> None:
         source[0] += sidebar()
     elif name == "docs/how-to/outer-step":
         source[0] += ALGORITHM
+    elif name in UNSEARCHED:
+        source[0] = "---\nno-search: true\n---\n" + source[0]
 
 
 def write_index(app: Any, error: Exception | None) -> None:
