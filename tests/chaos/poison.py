@@ -100,6 +100,7 @@ class PoisonResult:
     merged: dict[str, int]
     quarantined: dict[str, int]
     why: str
+    merges: int
 
 
 def settings_of(seed: int, gates: bool) -> RunConfig:
@@ -109,7 +110,6 @@ def settings_of(seed: int, gates: bool) -> RunConfig:
             "name": "trial",
             "fragments": 4,
             "inner_steps": 8,
-            "outer": {"lr": 0.7, "momentum": 0.5},
             "merge": {} if gates else {"norm_clip": "none"},
             "gates": {} if gates else OFF,
             "model": {"layers": 2, "width": 64, "heads": 2, "context": 64, "seed": seed},
@@ -124,7 +124,9 @@ def train(way: str, seed: int, gates: bool, learners: str = LEARNERS) -> PoisonR
     poisoned_run = PoisonedRun(run, read_corpus(run.training, run.model.context), way)
     for name in learners:
         poisoned_run.begin(name)
-    poisoned_run.go(ROUNDS)
+    for _ in range(ROUNDS):
+        if poisoned_run.can_open():  # a model that has overflowed gives no delta to merge
+            poisoned_run.go(1)
     return result_of(poisoned_run)
 
 
@@ -145,7 +147,7 @@ def result_of(run: PoisonedRun) -> PoisonResult:
                 left_out[offers[each.position]] += 1
         if isinstance(event, LearnerLost) and event.reason == "quarantined":
             quarantined[event.learner], why = step, event.why
-    return PoisonResult(run.loss(), left_out, merged, quarantined, why)
+    return PoisonResult(run.loss(), left_out, merged, quarantined, why, step)
 
 
 def lines(seeds: int) -> Iterator[str]:
@@ -163,7 +165,7 @@ def _line(seed: int, what: str, result: PoisonResult, clean: float) -> str:
     honest = sum(count for name, count in result.left_out.items() if name != BAD)
     out = ", ".join(f"{name} at step {step}" for name, step in result.quarantined.items())
     return (
-        f"seed {seed}  {what:<26} loss {result.loss:7.3f} "
+        f"seed {seed}  {what:<26} {result.merges:>2} merges, loss {result.loss:7.3f} "
         f"({100 * (result.loss / clean - 1):+7.1f} %)  "
         f"of {BAD} merged {result.merged[BAD]:>2}, left out {result.left_out[BAD]:>2}; "
         f"of the others left out {honest}; quarantined: {out or 'nobody'} {result.why}"
