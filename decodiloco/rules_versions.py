@@ -118,7 +118,7 @@ class RuleSet:
     momentum overshoots, sound deltas outvote an older or a fresher one."""
 
     rebuilds_versions: bool = _since(6)
-    """A merge stores its patch, and a report with its recipe; whole versions are stored now and
+    """A merge stores its patch, and a report with its inputs; whole versions are stored now and
     then. Retention counts bytes, and keeps all reports. Otherwise a merge stores all its blobs."""
 
     counts_script_steps: bool = _since(6)

@@ -4,8 +4,6 @@ The *activity* of a tensor or of a whole delta is √(fraction of elements with 
 delta's `low_rate`. Other things equal, the norm is proportional to it. It is 0 (*idle*) for weight
 decay alone and for an inner momentum that is decaying, and always 1 under rules 1 to 3. Idle deltas
 must not set the limits, or the first real update of a rarely used expert would be clipped away.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

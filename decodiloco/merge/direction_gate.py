@@ -8,8 +8,7 @@ merged, but counts against its learner, which becomes *distrusted* after too man
 gradient of a matrix is a sum of outer products, and a few of them dominate. So the signs of its
 rows are correlated, whatever the data. All sums are of small integers, and therefore exact.
 
-The *order* names the merge's deltas and settings. A run's *rules* are the version of the protocol
-that it was created with.
+The *order* names the merge's deltas and settings.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ delta without gradients is *idle* (`decodiloco.merge.activity`), and is no refer
 docs/explanation/gates.md has the rules as a table.
 
 A fragment's *peak* is the highest median that its history has ever had, in the whole run; see
-`next_history`. The *peers* are the deltas that are not idle. A run's *rules* are the version of the
-protocol that it was created with.
+`next_history`. The *peers* are the deltas that are not idle.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ checked while the elements are summed. Directions are known only at the end, so 
 computed on the assumption that all deltas pass, and discarded if one does not.
 
 The *order* names the merge's deltas, previous version and settings. A *tile* is a piece of a tensor
-that fits the CPU's cache. A run's *rules* are the version of the protocol that it was created with.
+that fits the CPU's cache.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from decodiloco.merge.direction_gate import (
 )
 from decodiloco.merge.geometric_median import gram_matrix
 from decodiloco.merge.limits import WindowLimits
+from decodiloco.merge.merge_inputs import encode_inputs
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate, stored_name
 from decodiloco.merge.outer_steps.nesterov import NESTEROV
@@ -49,7 +50,6 @@ from decodiloco.merge.plan import (
     plan_merge,
 )
 from decodiloco.merge.read_ahead import ReadAheadPool, chunks_ahead_per_blob
-from decodiloco.merge.recipe import encode_recipe
 from decodiloco.merge.report import (
     Contributor,
     Report,
@@ -249,8 +249,8 @@ class MergePass:
         if self._patch:
             patch, residual = (builder.build() for builder in self._patch)
         if rules_of(order.rules).rebuilds_versions:
-            recipe = encode_recipe(order, self._contributions, patch.manifest if patch else None)
-            report = replace(report, recipe=recipe)
+            inputs = encode_inputs(order, self._contributions, patch.manifest if patch else None)
+            report = replace(report, recipe=inputs)
         payload, manifest = encode_report(self._limits.with_history(report))
         return MergedFragment(
             tuple(contribution.position for contribution in self._contributions),

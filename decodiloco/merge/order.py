@@ -3,8 +3,6 @@
 `decodiloco.protocol.merge_input` makes the order from the state, and `decodiloco.merge.fragment`
 carries it out. A *manifest* has the size and digest of a blob. A version consists of the blobs
 `parameters`, `momentum` and `report`, and with a compressing codec also of `patch` and `residual`.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ class Report(Value):
     activities: tuple[float, ...] = ()
     steps: tuple[float, ...] = ()
     window_steps: tuple[float, ...] = ()  # `MergeWindow.steps` of the same versions
-    recipe: Any = None  # from rules 6 on; see `decodiloco.merge.recipe`
+    recipe: Any = None  # from rules 6 on, the inputs of the merge; see `merge_inputs`
 
     def median_norms(self, name: str) -> tuple[float, ...]:
         """The median norms of a tensor's last versions, oldest first."""

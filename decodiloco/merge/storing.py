@@ -3,8 +3,7 @@
 Both are idempotent: every call, on any machine, stores the same bytes under the same keys.
 
 The *order* names a merge's deltas and settings, and its *base* is the previous version. A *patch*
-is the compressed change from that. A run's *rules* are the version of the protocol that it was
-created with.
+is the compressed change from that.
 """
 
 from __future__ import annotations

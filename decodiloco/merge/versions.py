@@ -1,15 +1,13 @@
 """Gives any version of a fragment, whether the store has it or not.
 
-Deltas are the record, and stored versions are a cache. A version's *recipe* names the previous
-version, the deltas and the patch that made it (`decodiloco.merge.recipe`). The reader follows the
-recipes back to the nearest version that it holds or finds in the store, and then goes forward:
+Deltas are the record, and stored versions are a cache. A version's `MergeInputs` name the previous
+version, the deltas and the patch that made it. The reader follows them back to the nearest version
+that it holds or finds in the store, and then goes forward:
 
     weights         add the patches; where one is unusable, merge instead
     whole state     merge the deltas again
 
 Every result is compared with the digests in its `VersionName`, which come from the tape.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -30,9 +28,9 @@ from decodiloco.errors import (
 from decodiloco.merge.compute_slots import DEFAULT_THREADS_MAX, ComputeSlots
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.gates import UNREACHABLE
+from decodiloco.merge.merge_inputs import MergeInputs, decode_inputs
 from decodiloco.merge.order import MergedFragment, MergeOrder, VersionName
 from decodiloco.merge.patch import apply_patches
-from decodiloco.merge.recipe import Recipe, decode_recipe
 from decodiloco.merge.report import decode_report
 from decodiloco.merge.version_cache import HeldBlobs, HeldVersion, VersionCache
 from decodiloco.process.host import REAL_HOST, Host
@@ -43,8 +41,8 @@ from decodiloco.store.formats.tensors import open_tensors
 from decodiloco.store.keys import patch_key, report_key
 from streams.manifest import Manifest
 
-FindRecipe = Callable[[VersionName], Recipe]
-Step = tuple[VersionName, Recipe]
+FindInputs = Callable[[VersionName], MergeInputs]
+
 
 PATCHES_AT_ONCE = 8  # each holds a chunk of 8 MiB while it is read
 
@@ -52,8 +50,8 @@ PATCHES_AT_ONCE = 8  # each holds a chunk of 8 MiB while it is read
 class VersionReader:
     """Reads or rebuilds versions. It is thread-safe, and rebuilds different fragments in parallel.
 
-    `recipes` is asked where a report has none: it is lost, or of rules 1 to 5. All methods raise
-    VersionLost for a version that cannot be rebuilt, and the store's transient errors.
+    `find_inputs` is asked where a report has no inputs: it is lost, or of rules 1 to 5. All methods
+    raise VersionLost for a version that cannot be rebuilt, and the store's transient errors.
     """
 
     def __init__(
@@ -61,13 +59,13 @@ class VersionReader:
         store: BlobStore,
         cache: VersionCache | None = None,
         threads: int = 1,
-        recipes: FindRecipe | None = None,
+        find_inputs: FindInputs | None = None,
         host: Host = REAL_HOST,
     ) -> None:
         self.store = store
         self.cache = cache or VersionCache()
         self.threads = threads
-        self._other_recipes = recipes
+        self._find_inputs = find_inputs
         self._log = host.logger("store")
         self._lock = Lock()
         self._fragment_locks: dict[int, ComputeSlots] = defaultdict(partial(ComputeSlots, 1, host))
@@ -95,14 +93,14 @@ class VersionReader:
     def recomputed(self, version: VersionName) -> HeldBlobs:
         """Like `whole`, but it trusts nothing that the store has of this version itself."""
         with self._lock_of(version.fragment):
-            order = self.recipe(version).order
+            order = self.inputs_of(version).order
             blobs = self._merge_again(order, self._recompute(order.base), version, version)
             self._keep_unless_older(HeldVersion(version, blobs))
             return blobs
 
-    def recipe(self, version: VersionName) -> Recipe:
+    def inputs_of(self, version: VersionName) -> MergeInputs:
         """What made this version from the previous one."""
-        return self._recipe_of(version, version)
+        return self._inputs_of(version, version)
 
     def warm(self, version: VersionName) -> None:
         """Rebuilds the version for a later merge, unless merges have passed it meanwhile."""
@@ -115,7 +113,7 @@ class VersionReader:
         """The earlier version of the same fragment that has this number."""
         earlier = version
         while earlier.version > number:
-            earlier = self._recipe_of(earlier, version).order.base
+            earlier = self._inputs_of(earlier, version).order.base
         return earlier
 
     def held(self, version: VersionName, is_whole: bool = True) -> HeldBlobs | None:
@@ -138,19 +136,19 @@ class VersionReader:
 
     def _patch(self, wanted: VersionName) -> HeldBlobs:
         """Rebuilds the weights by adding patches to the nearest available version."""
-        steps: list[tuple[VersionName, str, Manifest]] = []
+        chain: list[tuple[VersionName, str, Manifest]] = []
         base = wanted
-        while (blobs := self._find(base, is_whole=False, will_be_read=bool(steps))) is None:
-            recipe = self._recipe_of(base, wanted)
-            if recipe.patch is None:
+        while (blobs := self._find(base, is_whole=False, will_be_read=bool(chain))) is None:
+            inputs = self._inputs_of(base, wanted)
+            if inputs.patch is None:
                 raise BlobMissing(f"{base} has no patch")
-            key = patch_key(base.run, base.fragment, base.version, recipe.patch)
-            self._require([(key, recipe.patch)])
-            steps.append((base, key, recipe.patch))
-            base = recipe.order.base
-        steps.reverse()
-        for first in range(0, len(steps), PATCHES_AT_ONCE):
-            batch = steps[first : first + PATCHES_AT_ONCE]
+            key = patch_key(base.run, base.fragment, base.version, inputs.patch)
+            self._require([(key, inputs.patch)])
+            chain.append((base, key, inputs.patch))
+            base = inputs.order.base
+        chain.reverse()
+        for first in range(0, len(chain), PATCHES_AT_ONCE):
+            batch = chain[first : first + PATCHES_AT_ONCE]
             patches = [open_tensors(self.store, key, manifest, True) for _, key, manifest in batch]
             before = open_tensors(blobs, *base.weights_blob, will_read_all=True)
             base = batch[-1][0]
@@ -162,19 +160,19 @@ class VersionReader:
 
     def _recompute(self, wanted: VersionName) -> HeldBlobs:
         """Rebuilds the whole state by repeating the merges since the nearest available version."""
-        steps: list[Step] = []
+        merges: list[tuple[VersionName, MergeInputs]] = []
         base = wanted
         while (blobs := self._find(base, is_whole=True)) is None:
-            recipe = self._recipe_of(base, wanted)
+            inputs = self._inputs_of(base, wanted)
             try:  # now, since the reports of deleted merges lead back to the start of the run
-                self._require((delta.key, delta.manifest) for delta in recipe.order.contributions)
+                self._require((delta.key, delta.manifest) for delta in inputs.order.contributions)
             except (BlobMissing, BlobCorrupt) as error:
-                passed = [*(version for version, _ in steps), base]
+                passed = [*(version for version, _ in merges), base]
                 raise self._lost_on_way(wanted, passed, str(error)) from None
-            steps.append((base, recipe))
-            base = recipe.order.base
-        for version, recipe in reversed(steps):
-            blobs = self._merge_again(recipe.order, blobs, version, wanted)
+            merges.append((base, inputs))
+            base = inputs.order.base
+        for version, inputs in reversed(merges):
+            blobs = self._merge_again(inputs.order, blobs, version, wanted)
             self._keep_unless_older(HeldVersion(version, blobs))
         return blobs
 
@@ -232,7 +230,7 @@ class VersionReader:
         if held is not None:
             return held
         blobs = version.state_blobs if is_whole else (version.weights_blob,)
-        # Without a recipe, nothing could replace a damaged blob, and its reader names it.
+        # Without the merge's inputs, nothing could replace a damaged blob, and its reader names it.
         is_replaceable = version.report and rules_of(version.rules).rebuilds_versions
         try:
             self._require(blobs)
@@ -249,18 +247,18 @@ class VersionReader:
             return None
         return HeldBlobs(self.store)
 
-    def _recipe_of(self, version: VersionName, wanted: VersionName) -> Recipe:
-        """The recipe from the version's report, or else from `recipes`. Raises VersionLost."""
+    def _inputs_of(self, version: VersionName, wanted: VersionName) -> MergeInputs:
+        """The inputs from the version's report, or else from `find_inputs`. Raises VersionLost."""
         causes = []
         if version.report and rules_of(version.rules).rebuilds_versions:
             try:
                 report = decode_report(self._read_report(version, version.report))
-                return decode_recipe(version, report.recipe)
+                return decode_inputs(version, report.recipe)
             except (BlobMissing, BlobCorrupt) as error:
                 causes.append(str(error))
-        if version.report and self._other_recipes:
+        if version.report and self._find_inputs:
             with self._lock:  # its first call may read the whole tape
-                return self._other_recipes(version)
+                return self._find_inputs(version)
         missing = [key for key, _ in version.state_blobs if self.store.size(key) is None]
         if missing:
             causes.append(f"blob {missing[0]} is not in {self.store.url}")

@@ -22,11 +22,11 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
 from decodiloco.learner.disk import checked_parts, disk_name
 from decodiloco.merge.versions import VersionReader, rebuilding_threads
 from decodiloco.operate.fork_point import ForkPoint
+from decodiloco.protocol.inputs_from_tape import InputsFromTape
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
     TEXT_KEYS,
 )
-from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.retention.lost_states import describe_lost_states
 from decodiloco.retention.states import KeptStates
 from decodiloco.store.backends.local import DiskStore
@@ -84,7 +84,9 @@ def store_fork(
     as_parent = replace(opening, run=state.opening.run)
     pairs = zip(initial_blobs(as_parent), initial_blobs(opening), strict=True)
     uncopied = {old_key: blob for (old_key, _), blob in pairs}
-    versions = VersionReader(stores.parent, recipes=TapeRecipes(state.opening, stores.read_tape))
+    versions = VersionReader(
+        stores.parent, find_inputs=InputsFromTape(state.opening, stores.read_tape)
+    )
 
     def copy_blob(source: BlobReader, old_key: str) -> None:
         key, manifest = uncopied.pop(old_key)

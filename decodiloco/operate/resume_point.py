@@ -14,9 +14,9 @@ from decodiloco.merge.order import VersionName
 from decodiloco.merge.storing import repair_version
 from decodiloco.merge.versions import VersionReader, rebuilding_threads
 from decodiloco.process.progress import ReportProgress, ignore_progress
+from decodiloco.protocol.inputs_from_tape import InputsFromTape
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.rounds import version_made_by
-from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
@@ -50,7 +50,7 @@ def find_resume_point(
     by_fragment, last, closed_at = _read_versions(opening, read_tape())
     point = ResumePoint(last)
     plain = VersionReader(store)
-    with_tape = VersionReader(store, plain.cache, recipes=TapeRecipes(opening, read_tape))
+    with_tape = VersionReader(store, plain.cache, find_inputs=InputsFromTape(opening, read_tape))
 
     def check(versions: list[_Version]) -> ResumePoint:
         """`point` if this fragment can be rebuilt there; else the point before its lost version."""

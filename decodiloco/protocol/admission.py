@@ -10,8 +10,6 @@ inbox, and `admit` gives each of them one of three results:
 
 A message's `said` is its sequence number within the sender's incarnation, and `seen` the last
 position that the sender had read. Reasons are recorded on the tape, so their texts must not change.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

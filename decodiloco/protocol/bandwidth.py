@@ -10,8 +10,7 @@ change. Each time that an increase in traffic has to be taken back, the next att
 many reviews. Times are measured in steps of the learner that sets the pace, and `configured` is the
 run's config without the automatic changes.
 
-H is the number of steps between two versions of a fragment. A run's *rules* are the version of the
-protocol that it was created with.
+H is the number of steps between two versions of a fragment.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ message also lists merged versions that the learner has applied: those in `adopt
 now, and those in `held` with a later message. The *base* is the version that the delta starts from.
 
 With *carry*, applying a version keeps the learner's unmerged work. A *residual* is what compression
-has lost of an earlier delta. A run's *rules* are the version of the protocol that it was created
-with.
+has lost of an earlier delta.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ append per event. The leader keeps the state after each record until the record 
 the expected digest, and folds it again only if the digest differs.
 
 A writer's *fence* is a number that rises with each change of leader. The *horizon* is the position
-below which blobs may be deleted, and a *sweep* deletes them. A run's *rules* are the version of the
-protocol that it was created with.
+below which blobs may be deleted, and a *sweep* deletes them.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ them. The state knows positions only. `decodiloco.retention` decides which event
 are kept, and HorizonRaised names them. From rules 6 on the state also counts the bytes of the
 *history*, the blobs from which old states are rebuilt. It then queues several snapshots, and the
 horizon rises in small steps, only while the history exceeds `retention.history_mb`.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

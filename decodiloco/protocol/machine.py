@@ -8,8 +8,7 @@ its handler, which is given the state with the position already advanced.
 An *incarnation* of a learner lasts from a join until it leaves, is quarantined or joins again.
 
 A message's `said` is its sequence number, and `adopted` lists the versions that its learner has
-applied. With *carry*, applying one keeps the learner's unmerged work. A run's *rules* are the
-version of the protocol that it was created with.
+applied. With *carry*, applying one keeps the learner's unmerged work.
 """
 
 from __future__ import annotations

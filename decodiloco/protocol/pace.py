@@ -6,8 +6,7 @@ unmerged at once. A window that has its quorum waits on for the *awaited* learne
 that can answer in time; it *times out* if one of them does not. With *carry*, learners keep their
 unmerged work when they apply a version. All durations are in seconds and come from events.
 
-H is the number of steps between two versions of a fragment, and P the number of fragments. A run's
-*rules* are the version of the protocol that it was created with.
+H is the number of steps between two versions of a fragment, and P the number of fragments.
 """
 
 from __future__ import annotations

@@ -12,8 +12,6 @@
 
 A *stretch* is the work of about H steps, which appears in one delta of every fragment. A delta is
 *stale* if its base is not the newest version.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

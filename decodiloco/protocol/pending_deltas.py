@@ -7,8 +7,6 @@ closed window. Each change also updates the learner's `token_accounts`.
 A delta's message also lists merged versions that the learner has applied to its model (`adopted`).
 With *carry*, applying a version keeps the learner's unmerged work; otherwise it overwrites that
 work.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

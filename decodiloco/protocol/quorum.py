@@ -1,7 +1,4 @@
-"""Decides which quorum is in effect, and whether the window of a round may close.
-
-A run's *rules* are the version of the protocol that it was created with.
-"""
+"""Decides which quorum is in effect, and whether the window of a round may close."""
 
 from __future__ import annotations
 

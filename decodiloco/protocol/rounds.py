@@ -5,8 +5,7 @@ The merge of the window's deltas then gives the fragment's next version. If too 
 gates, the merge is *abandoned* and the round collects again. A window waits for the *awaited*
 learners (see `pace`); one that it has waited for without an answer becomes *absent*.
 
-A round's `offers` are the positions of its deltas. A *strike* is the penalty for a bad delta. A
-run's *rules* are the version of the protocol that it was created with.
+A round's `offers` are the positions of its deltas. A *strike* is the penalty for a bad delta.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ within the incarnation (`said`). Each start of an evaluator and each command of 
 incarnation with a random number. Unlike those of a learner, they have no order, and several may
 send at the same time. What a learner reports about the merged model is numbered here too, apart
 from its other messages.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Learners report their throughput with each delta. Each `RoundOpened` has the res
 each slot its relative speed as an integer, or 0 if it takes no part. A *slot* numbers a learner id
 in the order of first joins. A learner is *idle* once its script has made its last step, and work is
 *expected* from every live learner that is not far behind the newest version.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

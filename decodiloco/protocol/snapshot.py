@@ -4,8 +4,7 @@ A *snapshot* lets a syncer or `replay` start from a recent state instead of fold
 It contains the Python field names of the state's classes. The *state digest* is recorded with each
 merge, so that every reader of the tape can check that it has folded the same state as the leader.
 
-`offers` are pending deltas, `said` is a sequence number, and `marks` are penalty points. A run's
-*rules* are the version of the protocol that it was created with.
+`offers` are pending deltas, `said` is a sequence number, and `marks` are penalty points.
 """
 
 from __future__ import annotations

@@ -11,8 +11,6 @@ A delta is *pending* from its admission until it is merged or discarded, and *wa
 pending and in no closed window. The stored fields call deltas `offers`. There can be a thousand,
 and each event creates a new immutable map of them. They are grouped by fragment, so that adding or
 removing one copies only the deltas of its fragment.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ Settings of merges and of learners apply from the change's round on. The end, th
 and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
 further round.
 
-A *fork* is a new run that continues this one. A *pin* is a merge whose state retention keeps. A
-run's *rules* are the version of the protocol that it was created with.
+A *fork* is a new run that continues this one. A *pin* is a merge whose state retention keeps.
 """
 
 from __future__ import annotations

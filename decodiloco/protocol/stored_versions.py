@@ -9,8 +9,7 @@ waits for it, so a new leader recomputes fewer than 2 N merges of a fragment, an
 
 In a long history, every fourth stored version lasts. The others are replaced by their successors.
 
-The *horizon* is the position below which blobs may be deleted. A run's *rules* are the version of
-the protocol that it was created with.
+The *horizon* is the position below which blobs may be deleted.
 """
 
 from __future__ import annotations

@@ -17,18 +17,18 @@ from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import read_events
 from decodiloco.connect.tape_cache import InThread
 from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.merge.merge_inputs import MergeInputs
 from decodiloco.merge.order import VersionName
-from decodiloco.merge.recipe import Recipe
-from decodiloco.merge.versions import FindRecipe
+from decodiloco.merge.versions import FindInputs
+from decodiloco.protocol.inputs_from_tape import recorded_inputs
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import stored_of
-from decodiloco.protocol.tape_recipes import recipe_of
 from decodiloco.retention.read_back import ReadBack
 from decodiloco.store.blobs import delete_all
 from streams.events import FragmentMerged
 
-RECIPES_MAX = 1000  # of a fragment, taken from the tape; a chain has 32 by default
+TAPE_INPUTS_MAX = 1000  # of a fragment, taken from the tape; a chain has 32 by default
 
 
 class Deletion(NamedTuple):
@@ -106,25 +106,25 @@ class Deleter:
         try:
             await self._in_thread(partial(repair, None))
         except BlobMissing, BlobCorrupt:
-            # A report may be damaged, or too old to have a recipe. This reads the whole tape.
-            await self._in_thread(partial(repair, await self._recipes_up_to(state, version)))
+            # A report may be damaged, or too old to have the inputs. This reads the whole tape.
+            await self._in_thread(partial(repair, await self._inputs_up_to(state, version)))
 
-    async def _recipes_up_to(self, state: RunState, version: VersionName) -> FindRecipe:
-        """The recipes of this version and of those before it, from the tape."""
-        recipes: dict[int, Recipe] = {}
+    async def _inputs_up_to(self, state: RunState, version: VersionName) -> FindInputs:
+        """The inputs of the merges that made this version and those before it, from the tape."""
+        inputs: dict[int, MergeInputs] = {}
         before = initial_state(state.opening)
         async for envelope in read_events(self._tape, state.position):
             event = envelope.event
             if isinstance(event, FragmentMerged) and event.fragment == version.fragment:
-                recipes[event.version] = recipe_of(before, event)
-                recipes.pop(event.version - RECIPES_MAX, None)
+                inputs[event.version] = recorded_inputs(before, event)
+                inputs.pop(event.version - TAPE_INPUTS_MAX, None)
                 if event.version == version.version:
                     break
             before = fold(before, envelope)
 
-        def find(wanted: VersionName) -> Recipe:
-            if wanted.version not in recipes:
+        def find(wanted: VersionName) -> MergeInputs:
+            if wanted.version not in inputs:
                 raise BlobMissing(f"run {state.run}: {wanted} is not stored, and has no recipe")
-            return recipes[wanted.version]
+            return inputs[wanted.version]
 
         return find

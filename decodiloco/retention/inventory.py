@@ -171,7 +171,7 @@ class Inventory:
         blobs = [StoredBlob(key, manifest.bytes) for key, manifest in named]
         if type(event) is FragmentMerged:
             self._add_merge(event)
-            if event.stored != "whole":  # its report has the recipe, and lasts
+            if event.stored != "whole":  # its report has the merge's inputs, and lasts
                 blobs = [blob for blob in blobs if not blob.key.startswith(self._report_prefix)]
         elif type(event) is VersionStored:
             self._add_stored_version(event)

@@ -1,7 +1,8 @@
 """Makes sure that a version can be rebuilt without the blobs that are about to be deleted.
 
-It follows the version's recipes back to a stored version, as `decodiloco.merge.versions` will, and
-reads every byte on the way. Where the way is broken, the blobs that are going can still repair it.
+It follows the inputs of the version's merges back to a stored version, as
+`decodiloco.merge.versions` will, and reads every byte on the way. Where the way is broken, the
+blobs that are going can still repair it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from functools import partial
 from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.storing import is_intact, repair_version
-from decodiloco.merge.versions import FindRecipe, VersionReader
+from decodiloco.merge.versions import FindInputs, VersionReader
 from decodiloco.process.host import Host
 from decodiloco.store.blobs import BlobStore, map_requests
 from streams.manifest import Manifest
@@ -45,7 +46,7 @@ class ReadBack:
         """The newest version on the way to this one that can neither be read nor be recomputed."""
         while not self._is_stored(version, going):
             try:
-                order = self._reader.recipe(version).order
+                order = self._reader.inputs_of(version).order
             except VersionLost:
                 return version
             deltas = [(delta.key, delta.manifest) for delta in order.contributions]
@@ -54,12 +55,14 @@ class ReadBack:
             version = order.base
         return None
 
-    def repair(self, version: VersionName, broken: VersionName, recipes: FindRecipe | None) -> None:
+    def repair(
+        self, version: VersionName, broken: VersionName, find_inputs: FindInputs | None
+    ) -> None:
         """Stores the `broken` version whole, or else `version` itself.
 
         Raises BlobMissing or BlobCorrupt if neither can be rebuilt, even with all that is stored.
         """
-        reader = VersionReader(self._store, recipes=recipes, host=self._host)
+        reader = VersionReader(self._store, find_inputs=find_inputs, host=self._host)
         try:
             self._store_whole(broken, reader)
         except (BlobMissing, BlobCorrupt) as error:

@@ -3,8 +3,6 @@
 A standby repeats the leader's merges, and a syncer that has just started catches up ahead of the
 rounds. Both do so only if it matters: a small model is rebuilt sooner than a dead leader is
 noticed, and where mergers run, they hold the versions.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ from itertools import chain, islice
 from decodiloco.errors import BlobMissing
 from decodiloco.merge.versions import VersionReader
 from decodiloco.process.progress import Notify, ReportProgress
+from decodiloco.protocol.inputs_from_tape import InputsFromTape
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.rounds import version_made_by
-from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors
 from decodiloco.store.run.named_blobs import blobs_named_by
@@ -64,8 +64,8 @@ class OpenedTape:
             raise BlobMissing(f"the manifest of run {self.source.run} cannot be read")
         first = replace(initial_state(self.opening), rules=self.opened.rules)
         version = first.version_name(merge.fragment, version_made_by(merge))
-        recipes = TapeRecipes(self.opening, partial(read_available, self.source, []))
-        blobs = VersionReader(self.store, recipes=recipes).weights(version)
+        find_inputs = InputsFromTape(self.opening, partial(read_available, self.source, []))
+        blobs = VersionReader(self.store, find_inputs=find_inputs).weights(version)
         return open_tensors(blobs, *version.weights_blob)
 
     def close(self) -> None:

@@ -19,9 +19,9 @@ from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.outer_steps.interface import STATE_PREFIX
 from decodiloco.merge.versions import VersionReader, rebuilding_threads
 from decodiloco.process.progress import Notify, ReportProgress, ignore_progress
+from decodiloco.protocol.inputs_from_tape import InputsFromTape
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.retention.lost_states import describe_lost_states
 from decodiloco.retention.states import KeptStates
 from decodiloco.store.blobs import BlobReader, BlobStore
@@ -100,7 +100,9 @@ class StateAt:
         self._state = state
         self._store = store
         self._source = source
-        self._versions = VersionReader(store, recipes=TapeRecipes(state.opening, source.envelopes))
+        self._versions = VersionReader(
+            store, find_inputs=InputsFromTape(state.opening, source.envelopes)
+        )
         self._fragments: list[BlobReader] = []
         self._has_outer_state = False
 

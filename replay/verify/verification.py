@@ -14,8 +14,8 @@ from itertools import islice
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.versions import VersionReader
 from decodiloco.process.progress import ReportProgress
+from decodiloco.protocol.inputs_from_tape import InputsFromTape
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.retention.lost_states import describe_lost_states
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
@@ -91,7 +91,7 @@ def verify_run(
             result.store = store.url
             opening = read_opening(store, opened)
             result.unit = opening.run.work_unit
-            versions = VersionReader(store, recipes=TapeRecipes(opening, source.envelopes))
+            versions = VersionReader(store, find_inputs=InputsFromTape(opening, source.envelopes))
             absent = AbsentBlobs(is_allowed=_is_minimal_copy(store, opened, result))
             context = CheckContext(store, opening, survey, versions, absent)
             checks = _all_checks(source, context, result, report_progress)

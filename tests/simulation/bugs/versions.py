@@ -24,7 +24,7 @@ def deltas_of_a_kept_version_go():
 
 @rules_6_bug(REBUILT)
 def reports_go():
-    """A sweep deletes the reports of merges too, and with them their recipes."""
+    """A sweep deletes the reports of merges too, and with them their inputs."""
     yield constant(inventory, "prefixes_of", {"report": "none"})
 
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from decodiloco.merge.merge_inputs import decode_inputs
 from decodiloco.merge.order import Contribution
 from decodiloco.merge.outer_steps.interface import MOMENTUM, MergeWindow, TensorUpdate
 from decodiloco.merge.outer_steps.warmup import ISOTROPIC_WARMUP
-from decodiloco.merge.recipe import decode_recipe
 from decodiloco.merge.tensor_buffer import ArrayBuffer
 from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.operate import set_settings
@@ -88,7 +88,7 @@ def test_a_merger_and_a_recipe_get_the_count():
     merged = bench.merge(order)
 
     assert decode_order(encode_order(order)) == order
-    assert decode_recipe(merged.name(order), report_of(merged).recipe).order.steps_before == 200
+    assert decode_inputs(merged.name(order), report_of(merged).recipe).order.steps_before == 200
 
 
 def merge_steps(run, **steps):

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from decodiloco.connect.archive import encode_archive_segment, read_archive
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.merge.recipe import decode_recipe
+from decodiloco.merge.merge_inputs import decode_inputs
 from decodiloco.merge.report import decode_report
 from decodiloco.merge.version_cache import VersionCache
 from decodiloco.merge.versions import VersionReader
@@ -178,11 +178,11 @@ def test_a_recipe_with_any_field_missing_or_wrong_is_corrupt(run):
     version = run.state.version_name(0)
     [report] = run.files(f"report/{version.round}-*")
     recipe = decode_report(report.read_bytes()).recipe
-    assert decode_recipe(version, recipe).order.base == run.states[MERGES - 2].version_name(0)
+    assert decode_inputs(version, recipe).order.base == run.states[MERGES - 2].version_name(0)
 
     for wrong in (None, {}, *(recipe | {name: ("x",)} for name in recipe)):
         with pytest.raises(BlobCorrupt):
-            decode_recipe(version, wrong)
+            decode_inputs(version, wrong)
 
 
 def test_the_command_writes_the_outer_state_and_prints_the_rest(run, replay, tmp_path):

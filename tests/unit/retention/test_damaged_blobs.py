@@ -17,7 +17,7 @@ from decodiloco.merge.versions import VersionReader, read_through
 from decodiloco.operate.last_writer import LastWriter
 from decodiloco.operate.retain import StoredRun, pin_finished
 from decodiloco.operate.shrink import Shrinking
-from decodiloco.protocol.tape_recipes import TapeRecipes
+from decodiloco.protocol.inputs_from_tape import InputsFromTape
 from decodiloco.retention.jobs import RetentionJobs
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.backends.open_store import open_store
@@ -89,11 +89,11 @@ def damaged_copy(run, key, damage):
 
 def usable(run, store, steps):
     """What can be done with these merges. Each read is checked against the tape's digests."""
-    recipes = TapeRecipes(run.opening, lambda: run.tape)
+    find_inputs = InputsFromTape(run.opening, lambda: run.tape)
     uses = set()
     for step in steps:
         for use in ("export", "fork"):
-            reader = VersionReader(store, recipes=recipes)
+            reader = VersionReader(store, find_inputs=find_inputs)
             try:
                 for version in map(run.states[step].version_name, range(2)):
                     if use == "export":

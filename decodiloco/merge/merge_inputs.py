@@ -1,10 +1,7 @@
-"""The recipe of a version: the inputs of its merge, as the merge's report records them.
+"""The inputs of the merge that made a version, as its report stores them under the key `recipe`.
 
-A recipe names the previous report by its digest, so the reports of a fragment form a hash chain.
-Whoever knows one version can follow that chain back to a stored one, without reading the tape.
-
-The *order* names a merge's deltas, previous version and settings. A *settled* one repeats a
-recorded merge, and compares no deltas again.
+They name the previous report by its digest, so the reports of a fragment form a hash chain. Whoever
+knows one version can follow that chain back to a stored one, without reading the tape.
 """
 
 from __future__ import annotations
@@ -21,10 +18,10 @@ from streams.sanitize import describe_first_error
 from streams.value import Value
 
 
-class Recipe(Value):
+class MergeInputs(Value):
     """Both ways from `order.base` to the next version: merge again, or add the patch.
 
-    The order is settled, and has only the deltas that were merged.
+    The order is `settled`, and has only the deltas that were merged.
     """
 
     order: MergeOrder
@@ -34,15 +31,15 @@ class Recipe(Value):
 _ORDER = TypeAdapter(MergeOrder)
 
 
-def encode_recipe(
+def encode_inputs(
     order: MergeOrder, merged: Sequence[Contribution], patch: Manifest | None
 ) -> dict[str, Any]:
-    """The recipe of a merge, in the form that its report stores.
+    """The inputs of a merge, in the form that its report stores.
 
-    It omits the run's name, so equal merges of two runs have equal reports.
+    That omits the run's name, so equal merges of two runs have equal reports.
     """
     settings = order.settings
-    # Recipes of rules 6 have no count, and must keep their bytes.
+    # Reports of rules 6 have no count, and must keep their bytes.
     counted = {"steps_before": order.steps_before} if order.steps_before else {}
     return {
         **counted,
@@ -68,8 +65,8 @@ def encode_recipe(
     }
 
 
-def decode_recipe(version: VersionName, plain: Any) -> Recipe:
-    """The recipe in the report of this version. Raises BlobCorrupt."""
+def decode_inputs(version: VersionName, plain: Any) -> MergeInputs:
+    """The inputs that the report of this version stores. Raises BlobCorrupt."""
     try:
         deltas = [
             {**delta, "key": f"{version.run}/{delta['key']}"} for delta in plain["contributions"]
@@ -88,7 +85,7 @@ def decode_recipe(version: VersionName, plain: Any) -> Recipe:
             "settings": {**plain["settings"], "fetch_seconds_max": 0.0},
         }
         patch = None if plain["patch"] is None else Manifest.model_validate(plain["patch"])
-        return Recipe(_ORDER.validate_python(order), patch)
+        return MergeInputs(_ORDER.validate_python(order), patch)
     except (ValidationError, TypeError, KeyError) as error:
         detail = describe_first_error(error)
         raise BlobCorrupt(f"the report of round {version.round} has no recipe: {detail}") from None
@@ -117,5 +114,5 @@ def _plain_manifest(manifest: Manifest | None) -> dict[str, Any] | None:
 
 
 def _optional_float(value: float | None) -> float | None:
-    """The value as a float: 1 and 1.0 have different bytes, and a recipe must keep its bytes."""
+    """The value as a float: 1 and 1.0 have different bytes, and a report must keep its bytes."""
     return None if value is None else float(value)
