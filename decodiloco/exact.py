@@ -6,8 +6,7 @@
 - A sum over elements is a fixed tree of elementwise additions. numpy's reductions are not used:
   their order is unspecified.
 
-This numpy code is the definition; the compiled kernels must give the same digests. A *block* is
-the unit of the tree, a *tile* is what is processed at once.
+This numpy code is the definition; the compiled kernels must give the same digests.
 """
 
 from __future__ import annotations
@@ -19,8 +18,9 @@ from fractions import Fraction
 import numpy as np
 import numpy.typing as npt
 
-BLOCK_ELEMENTS = 16_384
-TILE_ELEMENTS = 16 * BLOCK_ELEMENTS  # float64 buffers of this size stay in cache (measured)
+BLOCK_ELEMENTS = 16_384  # summed as one tree, so this size is part of the definition
+# How much of a tensor is processed at once: float64 buffers of this size stay in cache (measured).
+TILE_ELEMENTS = 16 * BLOCK_ELEMENTS
 
 Floats = npt.NDArray[np.float32]
 Doubles = npt.NDArray[np.float64]

@@ -5,11 +5,11 @@ The exported functions take numpy arrays. A run merges stored deltas, through th
 1. `order` holds the input, and `fragment` opens the deltas and leaves out those that fail `gates`.
 2. `merge_pass` goes through the tensors. `limits` and `plan` weigh and clip each one's deltas, by
    default for radial-directional averaging (`radial_directional`), and `tensor_numpy` or
-   `tensor_compiled` sums them into the *outer gradient*.
+   `tensor_compiled` sums them into the outer gradient.
 3. One of the `outer_steps` applies it, `patch` compresses the change, and `storing` stores it.
 
-Tensors are processed in *tiles* that fit the CPU's cache. A tile consists of *blocks*, whose sums
-have a fixed order. "Merge v1" is the name of this arithmetic, which `tensor_numpy` defines.
+`decodiloco.exact` fixes the order of all sums. "Merge v1" is the name of this arithmetic, which
+`tensor_numpy` defines.
 """
 
 from decodiloco.merge.outer import outer_step

@@ -1,9 +1,7 @@
 """Measures how much of each delta in a merge comes from gradients, for `decodiloco.merge.limits`.
 
-The *activity* of a tensor or of a whole delta is √(fraction of elements with a gradient), times the
-delta's `low_rate`. Other things equal, the norm is proportional to it. It is 0 (*idle*) for weight
-decay alone and for an inner momentum that is decaying, and always 1 under rules 1 to 3. Idle deltas
-must not set the limits, or the first real update of a rarely used expert would be clipped away.
+Deltas without gradients must not set the limits, or the first real update of a rarely used expert
+would be clipped away.
 """
 
 from __future__ import annotations
@@ -34,7 +32,12 @@ DENSE_FRACTION = 0.75
 
 @dataclass(frozen=True, slots=True)
 class WindowActivity:
-    """The activities of a window's deltas, one value for each: of the `whole`, and of each tensor.
+    """How much of a window's deltas comes from gradients: of each `whole` one, and of each tensor.
+
+        activity = √(fraction of elements with a gradient) · the delta's `low_rate`
+
+    Other things equal, the norm is proportional to it. It is 0, and the delta idle, for weight
+    decay alone and for an inner momentum that is decaying. Under rules 1 to 3 it is always 1.
 
     `past` is each tensor's lowest value in each of the last versions. If `is_dense`, most deltas
     have moved enough of their elements to be compared in direction.

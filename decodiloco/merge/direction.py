@@ -1,4 +1,4 @@
-"""Finds the delta that points elsewhere than the others, from mean cosines (its *agreement*).
+"""Finds the delta that points elsewhere than the others, from mean cosines.
 
 Every learner counts once, whatever its weight: otherwise one that reports many tokens would set the
 direction that all are compared with. Over the whole fragment, for n deltas Δ_m:
@@ -33,11 +33,11 @@ from decodiloco.exact import (
     ordered_sum,
     to_float32,
 )
-from decodiloco.merge.plan import COHORT_SIZE_MIN
+from decodiloco.merge.plan import MEDIAN_COUNT_MIN
 from decodiloco.merge.radial_directional import NORM_MIN
 from streams.value import Value
 
-COHORT_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
+COMMON_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
 # Nor do they within this many standard deviations (1 / √elements) of the cosine of random vectors.
 CHANCE_DEVIATIONS = 4.0
 # If the outer momentum is one of the others, they must agree more, since momentum overshoots.
@@ -153,7 +153,7 @@ def compute_agreements(
         pairs += owns[-1]
         has_direction.append(True)
     count = sum(has_direction)
-    if count < COHORT_SIZE_MIN:
+    if count < MEDIAN_COUNT_MIN:
         return (None,) * len(owns)
     pairs_of_others = (count - 1) * (count - 2) / 2
     return tuple(
@@ -172,7 +172,7 @@ def find_outlier(
     per delta; if the momentum is the outlier, no delta is.
     """
     has_momentum = len(agreements) > len(limits)
-    rest_min = _cohort_cosine_min(has_momentum, elements)
+    rest_min = _common_cosine_min(has_momentum, elements)
     with_momentum = (*limits, max(limits))
     outliers = [
         (agreement.own, index)
@@ -190,7 +190,7 @@ def find_suspects(
 ) -> tuple[int, ...]:
     """The indices of deltas that agree with the others no more than random ones would."""
     has_momentum = len(agreements) > deltas
-    rest_min = _cohort_cosine_min(has_momentum, elements)
+    rest_min = _common_cosine_min(has_momentum, elements)
     return tuple(
         index
         for index, agreement in enumerate(agreements[:deltas])
@@ -208,7 +208,7 @@ def is_exclusion_allowed(deltas: int, left_out: int, with_momentum: bool) -> boo
     return left_out + 1 <= (deltas + left_out + with_momentum - 1) // 2
 
 
-def _cohort_cosine_min(with_momentum: bool, elements: int) -> float:
+def _common_cosine_min(with_momentum: bool, elements: int) -> float:
     """The least mean cosine at which the other vectors count as having a common direction."""
-    least = max(COHORT_COSINE_MIN, CHANCE_DEVIATIONS / math.sqrt(elements))
+    least = max(COMMON_COSINE_MIN, CHANCE_DEVIATIONS / math.sqrt(elements))
     return max(MOMENTUM_COSINE_MIN, least) if with_momentum else least

@@ -1,14 +1,11 @@
 """Decides which deltas of a merge are suspect for their direction, and which one is left out.
 
-A delta's *agreement* (`decodiloco.merge.direction`) is its mean cosine with the others (`own`), and
-theirs among each other (`rest`). A *suspect* delta agrees no more than a random one would. It is
-merged, but counts against its learner, which becomes *distrusted* after too many of them.
+A delta is suspect if it agrees with the others no more than a random one would. It is merged, but
+counts against its learner; see `Contribution.distrusted`.
 
 `looks_trained` tells a trained delta from a random one without comparing it with any other. The
 gradient of a matrix is a sum of outer products, and a few of them dominate. So the signs of its
 rows are correlated, whatever the data. All sums are of small integers, and therefore exact.
-
-The *order* names the merge's deltas and settings.
 """
 
 from __future__ import annotations

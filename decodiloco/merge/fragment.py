@@ -1,8 +1,7 @@
 """Merges stored deltas into the next version of a fragment.
 
-The *order* (`MergeOrder`) names the deltas, the previous version and the settings. The result
-depends only on it and its blobs: it has the same bytes on any machine and with any number of
-threads. Nothing here writes to the store.
+The result depends only on the `MergeOrder` and its blobs: it has the same bytes on any machine and
+with any number of threads. Nothing here writes to the store.
 """
 
 from __future__ import annotations

@@ -1,18 +1,17 @@
 """Compiled kernels: sums over the blocks of several deltas, the outer step, and its patch.
 
 A block is a table of 16 rows. The first four levels of its tree add up the columns, lane by lane,
-so any vector width gives the same sums. The unit of work is a patch: one cache line from each even
-row, or from each odd row. Its rows are unrolled here in Python and written as LLVM vectors, so sums
-stay in registers; LLVM splits the vectors as the CPU needs. A patch's rows compete for one set of
-the cache, so each is read only once, into a *wide* patch: a contiguous copy in float64.
+so any vector width gives the same sums. The loops take one slice of it at a time: one cache line
+from each even row, or from each odd row. Its rows are unrolled here in Python and written as LLVM
+vectors, so sums stay in registers; LLVM splits the vectors as the CPU needs. A slice's rows compete
+for one set of the cache, so each is read only once, into a contiguous copy in float64.
 
-Slower alternatives, as multiples of the time: no wide patches 1.5 to 2.0 (4 float32 deltas, AVX2).
+Slower alternatives, as multiples of the time: no such copies 1.5 to 2.0 (4 float32 deltas, AVX2).
 Measured without them: no prefetch 2.8 (8 float32 deltas); a few lines per row prefetched 1.0 to
 2.2; a whole block prefetched 1.1 to 1.25 (16 float32 deltas). Streaming stores were not tried: they
 need whole cache lines, and tensors begin anywhere in a blob.
 
-(A patch in this sense has nothing to do with `decodiloco.merge.patch`, whose loops are `to_step`
-and `to_version`.) Every kernel gives the same bits as the numpy code that it names.
+Every kernel gives the same bits as the numpy code that it names.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 ROWS = 16
 ROW_ELEMENTS = BLOCK_ELEMENTS // ROWS
 LANES = 16  # one cache line of float32
-PATCH_ROWS = range(ROWS // 2)  # the even or the odd ones
-PATCH_ELEMENTS = len(PATCH_ROWS) * LANES
+SLICE_ROWS = range(ROWS // 2)  # the even or the odd ones
+SLICE_ELEMENTS = len(SLICE_ROWS) * LANES
 SUMMED_ROWS = 2  # at a time: their totals take 8 of the 16 registers of AVX2
-PATCH_STRIDE = 2 * ROW_ELEMENTS  # from one even row to the next
+SLICE_STRIDE = 2 * ROW_ELEMENTS  # from one even row to the next
 # Rows that are a power of two apart compete for one set of the cache, so a copy pads them.
 PADDED_ROW_ELEMENTS = ROW_ELEMENTS + LANES
 LINE_BYTES = 64  # one cache line, which is what a prefetch loads
@@ -47,7 +46,7 @@ _INT64, _INT32 = ir.IntType(64), ir.IntType(32)
 _ADDRESS = types.intp
 _FLOAT64_BYTES = 8
 _FLOAT32_BYTES = 4
-_WIDE_BYTES = PATCH_ELEMENTS * _FLOAT64_BYTES
+_COPY_BYTES = SLICE_ELEMENTS * _FLOAT64_BYTES
 _SUMS_BYTES = LANES * _FLOAT64_BYTES
 
 
@@ -124,7 +123,7 @@ class _VectorBuilder:
         function = cgutils.get_or_insert_function(self.builder.module, kind, name)
         return self.builder.call(function, [x, y, total])
 
-    def sum_rows(self, factors, rows=PATCH_ROWS):
+    def sum_rows(self, factors, rows=SLICE_ROWS):
         """Σ x y over the rows, in the order of the tree; `factors(row)` returns x and y.
 
         Halving rows until one is left adds the sum of the even rows to that of the odd ones.
@@ -155,44 +154,44 @@ class _VectorBuilder:
             self.builder.call(prefetch, [to, *hints])
 
 
-class _PatchBuilder(_VectorBuilder):
-    """Emits code on patches, which are given by their addresses."""
+class _SliceBuilder(_VectorBuilder):
+    """Emits code on slices, which are given by their addresses."""
 
     def __init__(self, context, builder):
         super().__init__(context, builder, LANES)
 
-    def load_wide(self, wide, row):
-        return self.load_float64(self.offset(wide, row * LANES, _FLOAT64_BYTES))
+    def load_copy(self, copy, row):
+        return self.load_float64(self.offset(copy, row * LANES, _FLOAT64_BYTES))
 
-    def store_wide(self, doubles, wide, row):
-        self.store(doubles, self.offset(wide, row * LANES, _FLOAT64_BYTES), _FLOAT64_BYTES)
+    def store_copy(self, doubles, copy, row):
+        self.store(doubles, self.offset(copy, row * LANES, _FLOAT64_BYTES), _FLOAT64_BYTES)
 
     def add_products(self, left, right, sums, odd):
-        """Add the products of two wide patches to the column sums."""
-        total = self.sum_rows(lambda row: (self.load_wide(left, row), self.load_wide(right, row)))
+        """Add the products of the float64 copies of two slices to the column sums."""
+        total = self.sum_rows(lambda row: (self.load_copy(left, row), self.load_copy(right, row)))
         self.store_or_add(total, sums, odd)
 
 
 @intrinsic
-def _widen(typing, x, item, first, ahead, wide, sums, odd):
-    """Copies the patch at element `first` of x to `wide`, and adds its x² to the column `sums`.
+def _widen(typing, x, item, first, ahead, copy, sums, odd):
+    """Copies the slice at element `first` of x to `copy`, and adds its x² to the column `sums`.
 
     It prefetches from element `ahead` on. `item` has the type of x: float32, or uint16 for bf16.
     """
     item_bytes = item.bitwidth // 8
 
     def code(context, builder, signature, arguments):
-        x, _, first, ahead, wide, sums, odd = arguments
-        v = _PatchBuilder(context, builder)
+        x, _, first, ahead, copy, sums, odd = arguments
+        v = _SliceBuilder(context, builder)
         load = v.load_bf16 if item == types.uint16 else v.load_float32
-        patch = v.offset(x, first, item_bytes)
+        source = v.offset(x, first, item_bytes)
 
         def copy_row(row):
-            doubles = v.to_float64(load(v.offset(patch, row * PATCH_STRIDE, item_bytes)))
-            v.store_wide(doubles, wide, row)
+            doubles = v.to_float64(load(v.offset(source, row * SLICE_STRIDE, item_bytes)))
+            v.store_copy(doubles, copy, row)
             return doubles, doubles
 
-        v.prefetch(v.offset(x, ahead, item_bytes), PATCH_ELEMENTS * item_bytes)
+        v.prefetch(v.offset(x, ahead, item_bytes), SLICE_ELEMENTS * item_bytes)
         v.store_or_add(v.sum_rows(copy_row), sums, odd)
 
     return types.none(_ADDRESS, item, first, ahead, _ADDRESS, _ADDRESS, odd), code
@@ -200,55 +199,55 @@ def _widen(typing, x, item, first, ahead, wide, sums, odd):
 
 @intrinsic
 def _prefetch(typing, address):
-    """Prefetches as many float32 values as a patch has."""
+    """Prefetches as many float32 values as a slice has."""
 
     def code(context, builder, signature, arguments):
-        _PatchBuilder(context, builder).prefetch(arguments[0], PATCH_ELEMENTS * _FLOAT32_BYTES)
+        _SliceBuilder(context, builder).prefetch(arguments[0], SLICE_ELEMENTS * _FLOAT32_BYTES)
 
     return types.none(_ADDRESS), code
 
 
 @intrinsic
-def _weighted_sum(typing, deltas, scales, out, wide, sums, odd):
-    """Writes a patch of y = Σ scales_m x_m, rounded once, to `wide` and, unless None, to `out`.
+def _weighted_sum(typing, deltas, scales, out, copy, sums, odd):
+    """Writes a slice of y = Σ scales_m x_m, rounded once, to `copy` and, unless None, to `out`.
 
-    The wide patches of the x_m follow each other from `deltas` on. It adds y² to the column `sums`.
-    The rows of `out` are padded.
+    The float64 copies of the x_m follow each other from `deltas` on. It adds y² to the column
+    `sums`. The rows of `out` are padded.
     """
     has_out = out != types.none
 
     def code(context, builder, signature, arguments):
-        deltas, scales, out, wide, sums, odd = arguments
-        v = _PatchBuilder(context, builder)
+        deltas, scales, out, copy, sums, odd = arguments
+        v = _SliceBuilder(context, builder)
         count = v.length_of(signature.args[1], scales)
         scales = v.address_of(signature.args[1], scales)
         initial = v.float64([-0.0] * LANES)  # 0.0 would turn a sum of -0.0 into 0.0
-        for rows in batched(PATCH_ROWS, SUMMED_ROWS, strict=True):
+        for rows in batched(SLICE_ROWS, SUMMED_ROWS, strict=True):
             totals = {row: cgutils.alloca_once_value(builder, initial) for row in rows}
             with cgutils.for_range(builder, count) as loop:
-                delta = v.offset(deltas, loop.index, _WIDE_BYTES)
+                delta = v.offset(deltas, loop.index, _COPY_BYTES)
                 at_scale = v.offset(scales, loop.index, _FLOAT64_BYTES)
                 scale = v.broadcast(v.load(at_scale, ir.DoubleType(), _FLOAT64_BYTES))
                 for row, total in totals.items():
-                    x = v.load_wide(delta, row)
+                    x = v.load_copy(delta, row)
                     builder.store(v.multiply_add(scale, x, builder.load(total)), total)
             for row, total in totals.items():
                 y = v.to_float32(builder.load(total))
-                v.store_wide(v.to_float64(y), wide, row)
+                v.store_copy(v.to_float64(y), copy, row)
                 if has_out:
                     at = v.offset(out, 2 * row * PADDED_ROW_ELEMENTS, _FLOAT32_BYTES)
                     v.store(y, at, _FLOAT32_BYTES)
-        v.add_products(wide, wide, sums, odd)
+        v.add_products(copy, copy, sums, odd)
 
     return types.none(_ADDRESS, scales, _ADDRESS if has_out else out, _ADDRESS, _ADDRESS, odd), code
 
 
 @intrinsic
 def _dot(typing, left, right, sums, odd):
-    """Adds the products of two wide patches to the column `sums`. These are addresses."""
+    """Adds the products of two copied slices to the column `sums`. These are addresses."""
 
     def code(context, builder, signature, arguments):
-        _PatchBuilder(context, builder).add_products(*arguments)
+        _SliceBuilder(context, builder).add_products(*arguments)
 
     return types.none(_ADDRESS, _ADDRESS, _ADDRESS, odd), code
 
@@ -278,12 +277,12 @@ def _address(array, index):
 
 
 @njit(inline="always")
-def _compare(patches, sums, odd):
-    """Adds the products of the last wide patch with each other one to the entries after `sums`."""
-    count = len(patches) - 1
+def _compare(slices, sums, odd):
+    """Adds the products of the last slice with each other one to the entries after `sums`."""
+    count = len(slices) - 1
     for index in range(count):
         to = sums + (1 + index) * _SUMS_BYTES
-        _dot(_address(patches, index), _address(patches, count), to, odd)
+        _dot(_address(slices, index), _address(slices, count), to, odd)
 
 
 @njit(**JIT_OPTIONS)
@@ -293,36 +292,36 @@ def _sum_block(start, addresses, item_bytes, scales, unit_scales, momentum, out,
     While the even rows of a block are summed, its odd rows are prefetched in sequence, and then
     the even rows of the next block: reading distant rows side by side is slow.
     """
-    patches, lanes, rows = scratch
+    slices, lanes, rows = scratch
     count = len(addresses)
-    last = _address(patches, count)
+    last = _address(slices, count)
     group_bytes = (count + 1) * _SUMS_BYTES
     for odd in range(2):
-        for patch in range(len(lanes)):
-            first = start + odd * ROW_ELEMENTS + patch * LANES
-            done = patch * PATCH_ELEMENTS
+        for column in range(len(lanes)):
+            first = start + odd * ROW_ELEMENTS + column * LANES
+            done = column * SLICE_ELEMENTS
             ahead = start + (BLOCK_ELEMENTS if odd else ROW_ELEMENTS)
-            ahead += done // ROW_ELEMENTS * PATCH_STRIDE + done % ROW_ELEMENTS
-            sums = _address(lanes, patch)
+            ahead += done // ROW_ELEMENTS * SLICE_STRIDE + done % ROW_ELEMENTS
+            sums = _address(lanes, column)
             for index in range(count):
                 x = np.intp(addresses[index])
-                wide = _address(patches, index)
+                copy = _address(slices, index)
                 to = sums + index * _SUMS_BYTES
                 if item_bytes == 2:
-                    _widen(x, np.uint16(0), first, ahead, wide, to, odd)
+                    _widen(x, np.uint16(0), first, ahead, copy, to, odd)
                 else:
-                    _widen(x, np.float32(0), first, ahead, wide, to, odd)
+                    _widen(x, np.float32(0), first, ahead, copy, to, odd)
             _prefetch(_address(out, start + odd * BLOCK_ELEMENTS // 2 + done))
-            g = _address(rows, odd) + patch * LANES * _FLOAT32_BYTES
-            _weighted_sum(_address(patches, 0), scales, g, last, sums + count * _SUMS_BYTES, odd)
+            g = _address(rows, odd) + column * LANES * _FLOAT32_BYTES
+            _weighted_sum(_address(slices, 0), scales, g, last, sums + count * _SUMS_BYTES, odd)
             if len(unit_scales):  # S, <S, S> and <x_m, S>: see `direction.DirectionSummer`
                 sums += group_bytes
-                _weighted_sum(_address(patches, 0), unit_scales, None, last, sums, odd)
-                _compare(patches, sums, odd)
+                _weighted_sum(_address(slices, 0), unit_scales, None, last, sums, odd)
+                _compare(slices, sums, odd)
             if len(momentum):
                 sums += group_bytes
                 _widen(_address(momentum, 0), np.float32(0), first, ahead, last, sums, odd)
-                _compare(patches, sums, odd)
+                _compare(slices, sums, odd)
 
 
 _SUMMED = *(input_array(types.float64),) * 2, FLOAT32_INPUT, output_array(types.float32)
@@ -334,11 +333,11 @@ _SUMMED = *(input_array(types.float64),) * 2, FLOAT32_INPUT, output_array(types.
 def sum_blocks(addresses, item_bytes, scales, unit_scales, momentum, out, table):
     """`compiled.sum_tile` for whole blocks."""
     entries = table.shape[1]
-    # The wide patch of each delta, and a last one for out, S and the momentum in turn.
-    patches = np.empty((len(addresses) + 1, PATCH_ELEMENTS))
+    # The float64 copy of a slice of each delta, and a last one for out, S and the momentum in turn.
+    slices = np.empty((len(addresses) + 1, SLICE_ELEMENTS))
     lanes = np.empty((ROW_ELEMENTS // LANES, entries * LANES))  # the column sums of each entry
     rows = np.empty((ROWS, PADDED_ROW_ELEMENTS), np.float32)  # a block of out
-    scratch = patches, lanes, rows
+    scratch = slices, lanes, rows
     for block in range(len(out) // BLOCK_ELEMENTS):
         start = block * BLOCK_ELEMENTS
         _sum_block(start, addresses, item_bytes, scales, unit_scales, momentum, out, scratch)

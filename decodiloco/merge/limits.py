@@ -1,16 +1,9 @@
 """Decides what a window's deltas are clipped to, and what its report keeps for the next window.
 
-A *window* is the set of deltas in one merge. `WindowLimits` gives each tensor its `Clipping`.
-`WindowNorms` holds what the length of a whole delta is compared with: the other deltas, and the
-*history* of the last versions. Its norms are per inner step, and a delta is named by its index.
-
-Three or more deltas are a *cohort*, whose median is the reference. A smaller window relies on the
-other delta, the history, or the size of the parameters. It is *early* until the history is full. A
-delta without gradients is *idle* (`decodiloco.merge.activity`), and is no reference for the others.
+`WindowLimits` gives each tensor its `Clipping`, and `WindowNorms` holds what the length of a whole
+delta is compared with. Among three or more deltas with gradients, that is their median. A smaller
+window relies on the other delta, on the last versions, or on the size of the parameters.
 docs/explanation/gates.md has the rules as a table.
-
-A fragment's *peak* is the highest median that its history has ever had, in the whole run; see
-`next_history`. The *peers* are the deltas that are not idle.
 """
 
 from __future__ import annotations
@@ -28,8 +21,8 @@ from decodiloco.merge.activity import measure_activity
 from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.merge.outer_steps.interface import MergeWindow
 from decodiloco.merge.plan import (
-    COHORT_SIZE_MIN,
     HISTORY_VERSIONS,
+    MEDIAN_COUNT_MIN,
     Clipping,
     MergePlan,
     median,
@@ -49,11 +42,11 @@ FAR_RATIO = 8.0
 # Norms grow fast during the warm-up. So a single delta may exceed a short history by this factor,
 # on top of `norm_clip`.
 WARM_UP_GROWTH = 5.0
-# The reference never falls below this fraction of the peak norm. A learner that joins a converged
-# run with a fresh optimizer takes steps of the old size, and must not be excluded for it.
-REFERENCE_PEAK_FRACTION = 0.1
-# Below this fraction of the peak norm the fragment has converged, and directions are noise.
-CONVERGED_PEAK_FRACTION = 0.05
+# The reference never falls below this fraction of the highest median. A learner that joins a
+# converged run with a fresh optimizer takes steps of the old size, and must not be excluded for it.
+REFERENCE_FRACTION_MIN = 0.1
+# Below this fraction of the highest median the fragment has converged, and directions are noise.
+CONVERGED_FRACTION = 0.05
 # After only idle deltas, this fraction of the parameters' norm is the reference. With the default
 # `norm_extreme` of 100, the first real delta may be twice as long as the parameters.
 WAKING_SCALE_FRACTION = 0.02
@@ -108,16 +101,16 @@ class WindowLimits:
         median_min = window.piece_median_min(tensor, self._order.tensors)
         # The median of mostly idle tensors would clip away the ones that are trained. So the active
         # ones set the limit; if they are too few for a median, only whole deltas are clipped.
-        if self.activity.is_uneven(tensor.name) or not window.peers:
+        if self.activity.is_uneven(tensor.name) or not window.active_norms:
             norms = [math.sqrt(squares[index]) for index in self.activity.busiest(tensor.name)]
-            if len(norms) < COHORT_SIZE_MIN or not window.peers:
-                return replace(self._unclipped, early_clips=window.uneven_clips(norm_clip))
+            if len(norms) < MEDIAN_COUNT_MIN or not window.active_norms:
+                return replace(self._unclipped, whole_delta_clips=window.uneven_clips(norm_clip))
             median_min = max(median_min, median(norms))
         return replace(
             self._unclipped,
             norm_clip=norm_clip,
             history=self._last.median_norms(tensor.name),
-            early_clips=window.early_clips(norm_clip),
+            whole_delta_clips=window.whole_delta_clips(norm_clip),
             median_min=median_min,
             stretches=window.stretches(self._last.steps),
         )
@@ -153,8 +146,10 @@ class WindowLimits:
         """
         last = self._last
         norm_clip = self._order.settings.norm_clip
-        norms, peak = self.window.next_history(norm_clip, last.step_norms, self.activity.is_waking)
-        report = replace(report, step_norms=norms, peak_step_norm=peak)
+        norms, highest_median = self.window.next_history(
+            norm_clip, last.step_norms, self.activity.is_waking
+        )
+        report = replace(report, step_norms=norms, peak_step_norm=highest_median)
         if not self._compares_like_work:
             return report
         return replace(
@@ -167,32 +162,31 @@ class WindowLimits:
 
 @dataclass(frozen=True)
 class WindowNorms:
-    """The deltas of a window, and the fragment's `step_norms` and `peak_step_norm` before it.
+    """What the length of a whole delta is compared with.
 
-    `scale` is the size of the parameters: a reference for a whole delta that `needs_scale`.
-    `peers` are the norms of the deltas that are not idle, by index. They and the `history` are
-    scaled up to the window's highest activity.
+    Norms are per inner step, and a delta is named by its index. `active_norms` and `history` are
+    scaled up to the window's highest activity (`WindowActivity`).
     """
 
     rules: int
     norms: tuple[float, ...]
     steps: tuple[int, ...]
-    peers: Mapping[int, float]
-    history: tuple[float, ...]
-    peak: float
-    scale: float = 0.0
+    active_norms: Mapping[int, float]  # of the deltas with gradients; idle ones are no reference
+    history: tuple[float, ...]  # the fragment's `Report.step_norms` before this window
+    highest_median: float  # that the history has had in the whole run; see `next_history`
+    scale: float = 0.0  # the size of the parameters, for a delta that `needs_scale`
 
     @property
     def needs_scale(self) -> bool:
         """Whether a delta has neither another one nor a full history to be compared with."""
-        is_alone = not self._is_cohort and not self._is_pair
-        is_early = len(self._active_history) < HISTORY_VERSIONS
-        return rules_of(self.rules).guards_small_windows and is_alone and is_early
+        is_alone = not self._has_median and not self._is_pair
+        is_history_short = len(self._active_history) < HISTORY_VERSIONS
+        return rules_of(self.rules).guards_small_windows and is_alone and is_history_short
 
     @property
     def is_converged(self) -> bool:
         """Whether most deltas are too short for their direction to say anything."""
-        return self._median < CONVERGED_PEAK_FRACTION * self.peak
+        return self._median < CONVERGED_FRACTION * self.highest_median
 
     def has_direction(self, index: int) -> bool:
         """Whether a delta takes part in the comparison of directions.
@@ -200,23 +194,23 @@ class WindowNorms:
         Idle deltas do not, since all point the way of weight decay. A long one does all the same,
         so that reporting it as idle does not evade the gate.
         """
-        return index in self.peers or self.norms[index] > WORKING_FRACTION * self._median > 0
+        return index in self.active_norms or self.norms[index] > WORKING_FRACTION * self._median > 0
 
     def references(self) -> tuple[float, ...]:
         """For each delta, the norm that it may exceed `norm_extreme` times; 0 if unknown."""
         count = len(self.norms)
-        if self._is_cohort:
+        if self._has_median:
             references = [self._median] * count
         elif not rules_of(self.rules).guards_small_windows:
             # Runs of rules 1 limit a small window only by a full history.
-            references = [0.0 if self._is_early else median(self.history)] * count
+            references = [0.0 if self._is_history_short else median(self.history)] * count
         else:
             references = [self._small_window_reference(index) for index in range(count)]
         # A learner that joins a converged run with a fresh optimizer takes steps of the old size,
         # and must not be excluded for it.
-        floor = REFERENCE_PEAK_FRACTION * self.peak
+        floor = REFERENCE_FRACTION_MIN * self.highest_median
         references = [max(reference, floor) for reference in references]
-        if self.peers or not rules_of(self.rules).compares_idle_deltas:
+        if self.active_norms or not rules_of(self.rules).compares_idle_deltas:
             return tuple(references)
         # A window that is left out adds nothing to the history. So a history that is far too short
         # would exclude all idle deltas for good, unless they are a reference for one another.
@@ -225,14 +219,14 @@ class WindowNorms:
             for index, reference in enumerate(references)
         )
 
-    def early_clips(self, norm_clip: float | None) -> tuple[float, ...]:
+    def whole_delta_clips(self, norm_clip: float | None) -> tuple[float, ...]:
         """Clips for whole deltas while tensors have no limit of their own; otherwise empty."""
         if norm_clip is None or not rules_of(self.rules).guards_small_windows:
             return ()
-        tensors_have_limits = len(self.norms) >= COHORT_SIZE_MIN or not self._is_early
+        tensors_have_limits = len(self.norms) >= MEDIAN_COUNT_MIN or not self._is_history_short
         if tensors_have_limits:
             return ()
-        return self._whole_clips(norm_clip, 0.0)
+        return self._clips_to_references(norm_clip, 0.0)
 
     def uneven_clips(self, norm_clip: float | None) -> tuple[float, ...]:
         """Clips for whole deltas, for use in tensors whose usual norm is that of idle ones.
@@ -240,7 +234,9 @@ class WindowNorms:
         A tensor that becomes active may move as fast as the fragment once did, though the rest has
         converged.
         """
-        return () if norm_clip is None else self._whole_clips(norm_clip, self.peak)
+        if norm_clip is None:
+            return ()
+        return self._clips_to_references(norm_clip, self.highest_median)
 
     def stretches(self, past_steps: Sequence[float]) -> tuple[float, ...]:
         """How much longer than the median each delta may be for its steps: their ratio to the 3/4.
@@ -250,8 +246,8 @@ class WindowNorms:
         if not rules_of(self.rules).compares_like_work:
             return ()
         usual = max(1.0, median(past_steps))
-        if len(self.steps) >= COHORT_SIZE_MIN:
-            usual = max(median(self.steps), 0.0 if self._is_early else usual)
+        if len(self.steps) >= MEDIAN_COUNT_MIN:
+            usual = max(median(self.steps), 0.0 if self._is_history_short else usual)
         ratios = (min(STRETCH_STEPS_MAX, max(1.0, steps / usual)) for steps in self.steps)
         return tuple(math.sqrt(ratio * math.sqrt(ratio)) for ratio in ratios)
 
@@ -271,36 +267,38 @@ class WindowNorms:
     def next_history(
         self, norm_clip: float | None, stored: tuple[float, ...], is_waking: bool
     ) -> tuple[tuple[float, ...], float]:
-        """The `stored` history and the peak after this merge.
+        """The `stored` history and `highest_median` after this merge.
 
-        The peak is a median, which no single merge sets. After an idle period there may be no
-        median, so the shortest delta that is not idle counts too.
+        No single merge sets a median. After an idle period there may be no median, so the shortest
+        delta that is not idle counts too.
         """
-        clips = self.uneven_clips(norm_clip) if is_waking else self.early_clips(norm_clip)
+        clips = self.uneven_clips(norm_clip) if is_waking else self.whole_delta_clips(norm_clip)
         clips = clips or (1.0,) * len(self.norms)
-        kept = [self.norms[index] * clips[index] for index in self.peers] or [0.0]
-        newest = min(max(kept), median([norm * clips[index] for index, norm in self.peers.items()]))
+        kept = [self.norms[index] * clips[index] for index in self.active_norms] or [0.0]
+        newest = min(
+            max(kept), median([norm * clips[index] for index, norm in self.active_norms.items()])
+        )
         history = append_version(stored, newest)
-        peak = max(self.peak, min(kept)) if is_waking else self.peak
-        if not rules_of(self.rules).tracks_peak_norm or len(history) < COHORT_SIZE_MIN:
-            return history, peak
-        return history, max(peak, median(history))
+        highest_median = max(self.highest_median, min(kept)) if is_waking else self.highest_median
+        if not rules_of(self.rules).tracks_peak_norm or len(history) < MEDIAN_COUNT_MIN:
+            return history, highest_median
+        return history, max(highest_median, median(history))
 
     @property
-    def _is_early(self) -> bool:
+    def _is_history_short(self) -> bool:
         return len(self.history) < HISTORY_VERSIONS
 
     @property
-    def _is_cohort(self) -> bool:
-        return len(self.peers) >= COHORT_SIZE_MIN
+    def _has_median(self) -> bool:
+        return len(self.active_norms) >= MEDIAN_COUNT_MIN
 
     @property
     def _is_pair(self) -> bool:
-        return len(self.peers) == 2 and min(self.peers.values()) > 0.0
+        return len(self.active_norms) == 2 and min(self.active_norms.values()) > 0.0
 
     @cached_property
     def _median(self) -> float:
-        return median(list(self.peers.values()))
+        return median(list(self.active_norms.values()))
 
     @property
     def _active_history(self) -> tuple[float, ...]:
@@ -309,17 +307,17 @@ class WindowNorms:
         return tuple(filter(None, self.history)) if is_filtered else self.history
 
     def _other(self, index: int) -> int | None:
-        """The index of the longest other peer, with which a delta is compared without a cohort."""
+        """The index of the longest other active delta: the reference where there is no median."""
         if not self.norms[index]:
             return None
-        others = [peer for peer, norm in self.peers.items() if peer != index and norm]
-        return max(others, key=self.peers.__getitem__, default=None)
+        others = [other for other, norm in self.active_norms.items() if other != index and norm]
+        return max(others, key=self.active_norms.__getitem__, default=None)
 
     def _shortest_other(self, index: int) -> float:
         """The least norm among the window's other deltas; 0 if there are none."""
         return min(self.norms[:index] + self.norms[index + 1 :], default=0.0)
 
-    def _whole_clips(self, norm_clip: float, reference_min: float) -> tuple[float, ...]:
+    def _clips_to_references(self, norm_clip: float, reference_min: float) -> tuple[float, ...]:
         """For each delta, the factor that shortens it to `norm_clip` times its reference."""
         limits = (
             norm_clip * max(reference_min, self._clip_reference(index))
@@ -335,10 +333,10 @@ class WindowNorms:
         other = self._other(index)
         if other is not None:
             # Of two deltas, the one with more steps may be further into its warm-up.
-            other_norm = self.peers[other] * max(1.0, self.steps[index] / self.steps[other])
+            other_norm = self.active_norms[other] * max(1.0, self.steps[index] / self.steps[other])
             return max(other_norm, median(self.history))
         # If all that it could be compared with is idle, only the size of the parameters is left.
-        has_idle_delta = len(self.peers) < len(self.norms)
+        has_idle_delta = len(self.active_norms) < len(self.norms)
         is_after_idle = not self._active_history and (bool(self.history) or has_idle_delta)
         if is_after_idle:
             return WAKING_SCALE_FRACTION * self.scale / self.steps[index]
@@ -346,13 +344,13 @@ class WindowNorms:
 
     def _clip_reference(self, index: int) -> float:
         """The norm per step that a whole delta may exceed `norm_clip` times."""
-        if self._is_cohort:
+        if self._has_median:
             return max(self._median, median(self.history))
         other = self._other(index)
         if other is None:
             return self._within_scale(index, WARM_UP_GROWTH * self._expected_alone(index))
         # Many steps partly cancel, so the delta with fewer steps may be as long in total.
-        other_norm = self.peers[other] * max(1.0, self.steps[other] / self.steps[index])
+        other_norm = self.active_norms[other] * max(1.0, self.steps[other] / self.steps[index])
         return max(other_norm, median(self.history))
 
     def _within_scale(self, index: int, expected: float) -> float:
@@ -402,13 +400,13 @@ def measure_window(
         order.rules,
         norms,
         tuple(steps),
-        peers={
+        active_norms={
             index: norms[index] * (highest / activity)
             for index, activity in enumerate(activities)
             if activity
         },
         history=history,
-        peak=report.peak_step_norm if report else 0.0,
+        highest_median=report.peak_step_norm if report else 0.0,
     )
     if not window.needs_scale or max(lengths) <= math.sqrt(order.elements):
         return window

@@ -1,7 +1,7 @@
 """Compiled loops of `outer_steps.exact_matrices`, with the bits of its numpy code.
 
 The products are of integers whose sums are exact in float64, so neither their order nor a fused
-multiply-add changes a bit. A matrix is rounded one *panel* of columns at a time, which stays in the
+multiply-add changes a bit. A matrix is rounded PANEL_COLUMNS columns at a time, which stay in the
 cache; a BLAS needs the whole matrix in float64, and copies it again for each product.
 """
 
@@ -18,7 +18,7 @@ from numba.extending import intrinsic
 from decodiloco.exact import Doubles
 from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 
-# A *cell* is the part of a product that is summed in registers: 12 of the 16 that AVX2 has.
+# A cell is the part of a product that is summed in registers: 12 of the 16 that AVX2 has.
 CELL_ROWS = 6
 CELL_COLUMNS = 8
 PANEL_COLUMNS = 128

@@ -1,15 +1,12 @@
 """One pass over a fragment with a fixed set of deltas: sums, comparison of directions, outer step.
 
-The pass reports *unfit* deltas, which cannot be read or contradict their headers, and outliers in
-norm or direction; `decodiloco.merge.fragment` decides whether another pass follows. It names a
-delta by its position on the tape, and internally by its index in the order of learner ids.
+The pass reports `UnfitDeltas`, and outliers in norm or direction; `decodiloco.merge.fragment`
+decides whether another pass follows. It names a delta by its position on the tape, and internally
+by its index in the order of learner ids.
 
 Norms come from the deltas' headers, so that clipping is planned before any element is read, and are
 checked while the elements are summed. Directions are known only at the end, so the result is
 computed on the assumption that all deltas pass, and discarded if one does not.
-
-The *order* names the merge's deltas, previous version and settings. A *tile* is a piece of a tensor
-that fits the CPU's cache.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ from decodiloco.merge.outer_steps.nesterov import NESTEROV
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.patch import RESIDUAL_CODEC, PatchBlobs, PatchedTensor
 from decodiloco.merge.plan import (
-    COHORT_SIZE_MIN,
+    MEDIAN_COUNT_MIN,
     MergePlan,
     SquareSums,
     compute_factor_and_norm,
@@ -78,7 +75,7 @@ ReadError = BlobMissing | BlobCorrupt | StoreUnreachable
 
 
 class UnfitDeltas(Exception):
-    """Deltas that a pass found to be unfit; `reasons` are keyed by their positions."""
+    """Deltas that cannot be read or contradict their headers; `reasons` are keyed by position."""
 
     def __init__(self, reasons: Mapping[int, str]) -> None:
         super().__init__(str(reasons))
@@ -154,7 +151,7 @@ class MergePass:
             and previous.momentum is not None
         )
         # Of two vectors that disagree, neither is the outlier; at convergence all are noise.
-        has_enough_vectors = self._is_momentum_compared or len(self._deltas) >= COHORT_SIZE_MIN
+        has_enough_vectors = self._is_momentum_compared or len(self._deltas) >= MEDIAN_COUNT_MIN
         self._is_direction_compared = (
             order.settings.direction is not None
             and not self._window.is_converged

@@ -1,8 +1,8 @@
-"""The input of a fragment's merge, its *order*, and the results, as values.
+"""The input of a fragment's merge and its results, as values.
 
-`decodiloco.protocol.merge_input` makes the order from the state, and `decodiloco.merge.fragment`
-carries it out. A *manifest* has the size and digest of a blob. A version consists of the blobs
-`parameters`, `momentum` and `report`, and with a compressing codec also of `patch` and `residual`.
+`decodiloco.protocol.merge_input` makes a `MergeOrder` from the state, and
+`decodiloco.merge.fragment` carries it out. A version consists of the blobs `parameters`, `momentum`
+and `report`, and with a compressing codec also of `patch` and `residual`.
 """
 
 from __future__ import annotations
@@ -142,9 +142,9 @@ class MergeOrder:
     `version` is the version to make. `contributions` has one entry per learner, in the order of
     learner ids. `parameters`, `momentum` and `report` name the blobs of the previous version; at
     version 1 there is no momentum (it is zero) and no report. `report_round` is the round of the
-    fragment's last merge. `residual` is that of its patch, if it had one. If `settled`, the
-    contributions are already decided, and deltas are not compared with each other again. `rules` is
-    the run's version of the rules.
+    fragment's last merge. `residual` is that of its patch, if it had one. If `settled`, it repeats
+    a recorded merge: the contributions are already decided, and deltas are not compared with each
+    other again. `rules` is the run's version of the rules.
     """
 
     run: str

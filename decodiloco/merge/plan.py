@@ -1,8 +1,9 @@
 """Plans how the deltas of one tensor are weighted, clipped and scaled, before any element is read.
 
-Notation as in the paper: Δ_m is the delta of learner m, w_m its weight, ‖·‖ the Euclidean norm. The
-*clip* c_m ≤ 1 shortens a delta that exceeds the limit. The tensor's *rule* turns these into
-*scales* s_m, so that one pass over the elements can compute Σ s_m Δ_m:
+Notation as in the paper: Δ_m is the delta of learner m, w_m its weight, ‖·‖ the Euclidean norm. A
+factor c_m ≤ 1 (`MergePlan.clips`) shortens a delta that exceeds the limit. The tensor's `Rule`
+turns these into factors s_m (`MergePlan.scales`), so that one pass over the elements can compute Σ
+s_m Δ_m:
 
     radial     radial-directional averaging (RDA); see `radial_directional`
     mean       the weighted mean; see `mean_scales`
@@ -30,7 +31,7 @@ Rule = Literal["radial", "mean", "trimmed", "median"]
 NORM_MAX = 2.0**64  # longer deltas are left out, so that sums of the others stay finite in float32
 # A longer history resists more bad versions, but follows a real change of the norms more slowly.
 HISTORY_VERSIONS = 8
-COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
+MEDIAN_COUNT_MIN = 3  # the median of fewer norms does not identify an outlier
 # A tensor that clipping shrinks below this factor also loses weight; see `_fade_far_weights`.
 FAR_CLIP = 1 / 4
 
@@ -46,7 +47,9 @@ class Clipping(Value):
 
     norm_clip: float | None
     history: tuple[float, ...] = ()
-    early_clips: tuple[float, ...] = ()  # clips of whole deltas, used in place of the tensor's own
+    whole_delta_clips: tuple[
+        float, ...
+    ] = ()  # clips of whole deltas, used in place of the tensor's own
     median_min: float = 0.0  # a lower median counts as this
     stretches: tuple[float, ...] = ()  # for each delta, a factor on the limit
     votes: Votes = "equal"
@@ -108,7 +111,7 @@ def plan_merge(
     w = normalize_weights(weights)
     norms = tuple(_checked_norm(value) for value in squares)
     limit = _norm_limit(norms, clipping)
-    clips = clipping.early_clips or _clips(norms, limit, clipping.stretches)
+    clips = clipping.whole_delta_clips or _clips(norms, limit, clipping.stretches)
     faded = _fade_far_weights(w, clips, clipping.fades_min) if clipping.fades_min else w
     if rule == "mean" or len(norms) == 1:
         return MergePlan(w, norms, limit, clips, mean_scales(faded, clips), None)
@@ -169,7 +172,7 @@ def _norm_limit(norms: Sequence[float], clipping: Clipping) -> float | None:
     """The norm that the deltas are clipped to; None if clipping is off or no median is known."""
     history = clipping.history if len(clipping.history) == HISTORY_VERSIONS else ()
     middle = median(history)
-    if len(norms) >= COHORT_SIZE_MIN:  # the history can raise this round's median, never lower it
+    if len(norms) >= MEDIAN_COUNT_MIN:  # the history can raise this round's median, never lower it
         middle = max(median(norms), median((*norms, *history)))
     if clipping.norm_clip is None or middle == 0.0:
         return None

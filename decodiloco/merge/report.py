@@ -2,8 +2,6 @@
 
 The next merge reads the norms of the last versions from it. The encoding is canonical msgpack with
 float64 values.
-
-A delta's *activity* says how much of it comes from gradients; see `activity`.
 """
 
 from __future__ import annotations
@@ -55,8 +53,8 @@ class TensorReport(Value):
 
     `norms`, `clips` and `scales` are in the order of the contributors. `medians` are the tensor's
     median norms in its last 8 versions, this one last: the history for the next clipping.
-    `activities` are its lowest in each of them, or empty if all are 1. `clipped_versions` counts
-    the versions in a row in which clipping took most of its movement.
+    `activities` (see `WindowActivity`) are its lowest in each of them, or empty if all are 1.
+    `clipped_versions` counts the versions in a row in which clipping took most of its movement.
     """
 
     name: str

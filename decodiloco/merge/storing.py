@@ -1,9 +1,6 @@
 """Writes what merges make to the store: patch and report at once, a whole version on request.
 
 Both are idempotent: every call, on any machine, stores the same bytes under the same keys.
-
-The *order* names a merge's deltas and settings, and its *base* is the previous version. A *patch*
-is the compressed change from that.
 """
 
 from __future__ import annotations

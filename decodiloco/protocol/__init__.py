@@ -16,7 +16,5 @@ Some stored names differ from the manual's words. `offer` is a submitted delta (
 the run's manifest: its config, layout and initial weights. `said` is a sequence number, `speaker` a
 sender, and `life` the id of an inbox or the incarnation of a sender.
 
-As in the paper, H is the number of inner steps between two versions of a fragment, P the number of
-fragments and K the quorum. A *cycle* is P rounds, in which every fragment is merged once. See
-docs/explanation/protocol.md for the rules in prose.
+docs/explanation/protocol.md has the rules in prose, and docs/glossary.md the symbols H, P and K.
 """

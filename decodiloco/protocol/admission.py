@@ -65,7 +65,7 @@ class Ignored(Value):
 class InvalidMessage(Value):
     """The message cannot be accepted; it is counted under its inbox subject."""
 
-    subject: str
+    subject: str  # names the inbox and the sender
     reason: str
 
 

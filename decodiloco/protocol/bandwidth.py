@@ -1,16 +1,13 @@
 """Adapts the codecs and H to the bandwidth that learners report, within `[run.adapt]`.
 
-The *network load* of a connection is the time to transfer one version of every fragment, divided by
-the time of H steps. Above 1, its learner has to skip rounds. Fewer bits do not shorten a round
-trip, so the run compresses more only where bandwidth is the limit; latency can only raise H.
+Fewer bits do not shorten a round trip, so the run compresses more only where bandwidth is the
+limit; latency can only raise H.
 
-Connections are *reviewed* once a cycle: the state notes the slowest ones. A change needs several
+Once a cycle, the state notes the slowest connections in a `BandwidthReview`. A change needs several
 reviews that agree, and leaves a margin on both sides, so that a steady network causes at most one
 change. Each time that an increase in traffic has to be taken back, the next attempt needs twice as
 many reviews. Times are measured in steps of the learner that sets the pace, and `configured` is the
 run's config without the automatic changes.
-
-H is the number of steps between two versions of a fragment.
 """
 
 from __future__ import annotations
@@ -66,7 +63,10 @@ WantedChange = tuple[tuple[ChangedSetting, ...], str]  # the values, and the rea
 
 
 class NetworkLoad(Value):
-    """The load in both directions; 0 if unknown."""
+    """The time to transfer one version of every fragment, divided by the time of H steps.
+
+    Above 1, the connection's learner has to skip rounds. A direction that is unknown has 0.
+    """
 
     up: float
     down: float

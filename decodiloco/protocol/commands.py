@@ -4,10 +4,6 @@ A command has a stable key. It is due `after_seconds` after the record at positi
 leader's clock; a new leader starts the wait again. Commands are derived and never stored, so a new
 leader finds the unfinished work of the last one in the state. `decodiloco.syncer` carries them out,
 and `draft_events` turns their results into events.
-
-A *round* asks the learners for deltas of one fragment, until its *window* closes. The *horizon* is
-the position below which blobs may be deleted, and a *sweep* deletes them. A learner's `marks` are
-its penalty points for bad deltas.
 """
 
 from __future__ import annotations
@@ -242,7 +238,7 @@ def _retention_commands(state: RunState) -> Iterator[Command]:
 
 
 def _learner_commands(state: RunState) -> Iterator[Command]:
-    """Declares silent learners lost, and quarantines those with too many strikes."""
+    """Declares silent learners lost, and quarantines those with too many penalty points."""
     lost_seconds = state.config.times.lost_seconds
     for name in sorted(state.learners):
         learner = state.learners[name]

@@ -4,13 +4,8 @@ Each `_check_...` function returns why the delta is refused, or None. The first 
 DeltaRefused event. Programs match these reasons by prefix, so their texts must not change; a "life"
 in them is an incarnation.
 
-A learner's *counters* are its step and the tokens trained up to it. They must rise together, and a
-delta that contradicts earlier ones is refused, because it would corrupt the token accounts. The
-message also lists merged versions that the learner has applied: those in `adopted` enter the state
-now, and those in `held` with a later message. The *base* is the version that the delta starts from.
-
-With *carry*, applying a version keeps the learner's unmerged work. A *residual* is what compression
-has lost of an earlier delta.
+Besides the delta, the message lists merged versions that the learner has applied: those in
+`adopted` enter the state now, and those in `held` with a later message.
 """
 
 from __future__ import annotations
@@ -99,10 +94,11 @@ def _counter_points(message: DeltaOffered | LearnerLeft) -> list[CounterPoint]:
 
 
 def _counter_error(state: RunState, learner: Learner, points: list[CounterPoint]) -> str | None:
-    """Why these points contradict the counters of this incarnation, or None.
+    """Why these points contradict what this incarnation has reported, or None.
 
-    Together with the join and the last admitted point, they must form a sequence in which tokens
-    never fall, and rise by at most `tokens_per_step_max` per step.
+    Steps and tokens must rise together, or they would corrupt the token accounts. With the join and
+    the last admitted point, the points must form a sequence in which tokens never fall, and rise by
+    at most `tokens_per_step_max` per step.
     """
     begin = (learner.joined_step, learner.joined_tokens)
     ordered = sorted([begin, (learner.learner_step, learner.tokens_trained), *points])
@@ -199,7 +195,7 @@ def _check_residuals(state: RunState, learner: Learner, message: DeltaOffered) -
 
 
 def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    """Refuses a delta whose base is not the version that its learner had applied at that step."""
+    """Refuses a delta that does not start from the version that its learner had applied by then."""
     carry = state.config.adoption.carry
     # Between two steps a learner takes its copy before it applies versions. So a version that it
     # applied at the delta's own step is not the base.

@@ -1,16 +1,11 @@
 """Creates the events that the leader appends, from commands, their results and inbox messages.
 
-A *draft* is a function from the state to an event. It is *decided*, which means called, only when
-it is its turn to be appended, and gives no event if the state has changed so that the event no
-longer applies. Each `from_...` function makes the draft for one kind of cause.
+Each `from_...` function makes the `EventDraft` for one kind of cause.
 
 `plan_batch` turns drafts into a batch of records for the end of the tape. Each draft is decided
 against the state after the previous record of the batch, so the result is the same as with one
 append per event. The leader keeps the state after each record until the record is read back with
 the expected digest, and folds it again only if the digest differs.
-
-A writer's *fence* is a number that rises with each change of leader. The *horizon* is the position
-below which blobs may be deleted, and a *sweep* deletes them.
 """
 
 from __future__ import annotations
@@ -76,7 +71,11 @@ DecideEvent = Callable[[RunState], Event | None]
 
 
 class EventDraft(Value):
-    """An event that is decided when it is its turn, and the inbox message it comes from, if any."""
+    """An event that is yet to be made, and the inbox message that it comes from, if any.
+
+    `decide` is called with the state only when it is the draft's turn to be appended. It gives no
+    event if the state has changed so that the event no longer applies.
+    """
 
     decide: DecideEvent
     source: Source | None = None

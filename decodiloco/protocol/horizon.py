@@ -1,10 +1,9 @@
 """Event handlers for snapshots and the retention horizon.
 
-The *horizon* is the position of a snapshot below which blobs may be deleted; a *sweep* deletes
-them. The state knows positions only. `decodiloco.retention` decides which events below the horizon
-are kept, and HorizonRaised names them. From rules 6 on the state also counts the bytes of the
-*history*, the blobs from which old states are rebuilt. It then queues several snapshots, and the
-horizon rises in small steps, only while the history exceeds `retention.history_mb`.
+The state knows positions only. `decodiloco.retention` decides which events below the horizon are
+kept, and HorizonRaised names them. From rules 6 on the state also counts the bytes of the blobs
+from which old states are rebuilt (`history_bytes`). It then queues several snapshots, and the
+horizon rises in small steps, only while those bytes exceed `retention.history_mb`.
 """
 
 from __future__ import annotations

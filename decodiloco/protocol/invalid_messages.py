@@ -1,7 +1,6 @@
 """Counts the messages that admission finds invalid, and records the counts now and then.
 
-They are not recorded one by one, so that a faulty sender cannot flood the tape. A *subject* names
-the inbox and the sender of a message.
+They are not recorded one by one, so that a faulty sender cannot flood the tape.
 """
 
 from __future__ import annotations

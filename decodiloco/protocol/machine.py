@@ -1,14 +1,12 @@
 """Folds the events of the tape into a `RunState`.
 
 Leader, standbys, `replay` and the simulator use the same `fold`. It relies on admission having
-validated every message before it was recorded, and checks only the hash chain and the *fence*, a
-number in each record that rises with every change of leader. `TRANSITIONS` maps each event type to
-its handler, which is given the state with the position already advanced.
-
-An *incarnation* of a learner lasts from a join until it leaves, is quarantined or joins again.
+validated every message before it was recorded, and checks only the hash chain and the fence of each
+record. `TRANSITIONS` maps each event type to its handler, which is given the state with the
+position already advanced.
 
 A message's `said` is its sequence number, and `adopted` lists the versions that its learner has
-applied. With *carry*, applying one keeps the learner's unmerged work.
+applied.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """Computes when the next round opens, and how long its window waits (paper section 3.2, Eq. 3).
 
-The *pacing step* is the step time of the learner at `pace_quantile`, and the *pace*, H / P such
-steps, is the time from one round to the next. The *overlap* is the number of rounds that may be
-unmerged at once. A window that has its quorum waits on for the *awaited* learners, which are those
-that can answer in time; it *times out* if one of them does not. With *carry*, learners keep their
-unmerged work when they apply a version. All durations are in seconds and come from events.
-
-H is the number of steps between two versions of a fragment, and P the number of fragments.
+All durations are in seconds and come from events.
 """
 
 from __future__ import annotations
@@ -25,7 +19,8 @@ from streams.value import Value
 # No window waits longer than this fraction of H steps for an upload or a pause. Waiting brings one
 # more delta into the merge, but makes the merge late for everybody.
 AWAITED_CYCLE_FRACTION = 0.5
-# A learner whose steps take this many times the pacing step is a straggler, and is not waited for.
+# A learner whose steps take this many times those that set the pace is a straggler, and is not
+# waited for.
 AWAITED_STEP_RATIO = 4.0
 # A window that times out adds 3 points and any other removes 1, so the points rise while more than
 # a quarter time out. Above 24, windows stop waiting for paused learners.
@@ -47,12 +42,12 @@ DOWNLOADS_AT_ONCE = 4
 class Pace(Value):
     """The durations that decide when the next round opens and how long its window lasts.
 
-    Step, upload and fetch times are those of the live learners, the quorum time is from the start
-    of a round to its K-th delta, and `overlap` is the maximum number of unmerged rounds.
+    Upload and fetch times are those of the live learners, the quorum time is from the start of a
+    round to its K-th delta, and `overlap` is the maximum number of unmerged rounds.
     """
 
-    pace_seconds: float
-    step_seconds: float
+    pace_seconds: float  # from one round to the next: H / P times `step_seconds`
+    step_seconds: float  # of the learner that sets the pace, the one at `pace_quantile`
     upload_seconds: float
     fetch_seconds: float
     quorum_seconds: float
@@ -128,9 +123,10 @@ def pacing_step_seconds(state: RunState) -> float:
 
 
 def awaited_learners(state: RunState) -> tuple[Learner, ...]:
-    """The learners that a window waits for; the closing pass waits for all that are live.
+    """The learners that a window with its quorum waits for: those that can answer in time.
 
-    The others are merged whenever their deltas come.
+    The window times out if one of them does not. The others are merged whenever their deltas come.
+    The closing pass waits for all that are live.
     """
     live = state.live_learners
     if state.closing is not None or not rules_of(state.rules).fits_bandwidth:
@@ -215,7 +211,7 @@ def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
 
 
 def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
-    """The learners that can be expected to answer in time, at the pacing step time `step`."""
+    """The learners that can answer in time, if steps of `step` seconds set the pace."""
     step_max = AWAITED_STEP_RATIO * step if _skips_stragglers(state) else math.inf
     present = [learner for learner in live if not learner.is_absent]
     uploads = (learner.upload_seconds for learner in present if learner.upload_seconds)
@@ -238,9 +234,9 @@ def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Lea
 def _skips_stragglers(state: RunState) -> bool:
     """Whether windows may close without stragglers.
 
-    Delaying every merge costs more loss than a straggler's delta gains, provided that *carry* keeps
-    its work and the outer step allows for absences. In the first cycle, the step times are not
-    reliable enough to tell who is one.
+    Delaying every merge costs more loss than a straggler's delta gains, provided that
+    `adoption.carry` keeps its work and the outer step allows for absences. In the first cycle, the
+    step times are not reliable enough to tell who is one.
     """
     config = state.config
     is_under_way = state.step >= config.fragments
@@ -259,9 +255,9 @@ def _awaited_cycles(settings: RunConfig) -> float:
 def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> float:
     """How long the slowest awaited learner takes to answer a round.
 
-    Under *carry* a late merge loses no work, and one that lacks a learner costs more loss than the
-    delay does. So a window outlasts a short pause, unless some learner's every step is that long,
-    or such waits keep timing out.
+    Under `adoption.carry` a late merge loses no work, and one that lacks a learner costs more loss
+    than the delay does. So a window outlasts a short pause, unless some learner's every step is
+    that long, or such waits keep timing out.
     """
     if state.closing is not None:
         return _closing_answer_seconds(state, live, step)

@@ -2,16 +2,13 @@
 
 `apply_penalties` updates the points of a learner's incarnation (`Learner.marks`) after each merge:
 
-- A delta that was left out because of its contents adds 4 points, which are one *strike*.
+- A delta that was left out because of its contents adds 4 points, which are one strike.
 - A merged delta whose direction was suspect adds 1 point; any other merged delta removes 1.
-- With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its deltas.
+- With `one_strike_per_stretch`, the deltas of the same H steps add at most 4 points together.
 - With `discounts_stale_deltas`, direction adds none if the delta or most of its window is stale.
 - From 8 points on, deltas with a suspect direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
-
-A *stretch* is the work of about H steps, which appears in one delta of every fragment. A delta is
-*stale* if its base is not the newest version.
 """
 
 from __future__ import annotations
@@ -31,8 +28,8 @@ STRIKE_POINTS = 4
 DISTRUST_POINTS = 2 * STRIKE_POINTS
 # With `gates.strikes = 0` nobody is quarantined, and the points would grow without a limit.
 PENALTY_POINTS_MAX = 1000
-# A stretch ends after this many times H steps. Otherwise a learner that carries its bad steps along
-# forever would get only one strike.
+# Bad steps can earn another strike after this many times H steps. Otherwise a learner that carries
+# its bad steps along forever would get only one strike.
 STRETCH_CYCLES_MAX = 8
 
 
@@ -53,8 +50,9 @@ def apply_penalties(
     if not has_bad_deltas and not any(learner.marks for learner in state.learners.values()):
         return state  # the common case: nobody has points
     stale = [position for position in round_.offers if state.versions_behind(position)]
-    # Healthy stale and fresh deltas can oppose each other. So a stale one earns no points for its
-    # direction, and neither does a fresh one that a stale majority outvotes.
+    # Healthy deltas from older versions and from the newest can oppose each other. So a stale one
+    # earns no points for its direction, and neither does a fresh one that a stale majority
+    # outvotes.
     is_mostly_stale = 2 * len(stale) > len(round_.offers)
     excused = round_.offers if is_mostly_stale else stale
     for position in merged:
@@ -106,9 +104,10 @@ def _add_points(state: RunState, position: int, points: int, why: str) -> RunSta
 
 
 def _is_new_stretch(learner: Learner, delta: PendingDelta, inner_steps: int) -> bool:
-    """Whether a delta begins a new stretch, which may earn another strike.
+    """Whether a delta begins a new stretch of work, which may earn another strike.
 
-    It does if it ends H (`inner_steps`) steps after the last penalized stretch and has none of it.
+    The same stretch of about H (`inner_steps`) steps appears in one delta of every fragment. A
+    delta begins a new one if it ends H steps after the last penalized stretch and has none of it.
     """
     later_steps = delta.learner_step - learner.marked_step
     is_first = not learner.marks_max

@@ -1,12 +1,9 @@
 """Adds submitted deltas to the state, and removes them when their outcome is known.
 
-An admitted delta is *pending* (`RunState.offers`) until it is *settled*: merged, left out, or
-*superseded* by a newer delta of the same learner and fragment. It is *waiting* while it is in no
-closed window. Each change also updates the learner's `token_accounts`.
+An admitted delta stays in `RunState.offers` until it is merged, left out, or superseded by a newer
+delta of the same learner and fragment. Each change also updates the learner's `token_accounts`.
 
 A delta's message also lists merged versions that the learner has applied to its model (`adopted`).
-With *carry*, applying a version keeps the learner's unmerged work; otherwise it overwrites that
-work.
 """
 
 from __future__ import annotations
@@ -211,7 +208,7 @@ def keep_newest_deltas(state: RunState, fragment: int) -> RunState:
 
 
 def settle_deltas(state: RunState, outcomes: Iterable[tuple[int, TokenOutcome]]) -> RunState:
-    """Removes pending deltas, given with their outcomes, and settles their tokens."""
+    """Removes pending deltas, and records their outcomes in the token accounts."""
     learners = dict(state.learners)
     removed = []
     for position, outcome in outcomes:

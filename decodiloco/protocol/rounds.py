@@ -1,11 +1,7 @@
 """Event handlers for rounds: opened, closed, merged or abandoned.
 
-A *round* asks the learners for deltas of one fragment, and collects them until its *window* closes.
-The merge of the window's deltas then gives the fragment's next version. If too few of them pass the
-gates, the merge is *abandoned* and the round collects again. A window waits for the *awaited*
-learners (see `pace`); one that it has waited for without an answer becomes *absent*.
-
-A round's `offers` are the positions of its deltas. A *strike* is the penalty for a bad delta.
+The merge of a closed window's deltas gives the fragment's next version. If too few of them pass the
+gates, the merge is abandoned and the round collects again.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """How fast each learner is, and so which fraction of a script's batch and data it takes.
 
 Learners report their throughput with each delta. Each `RoundOpened` has the result in `shares`: for
-each slot its relative speed as an integer, or 0 if it takes no part. A *slot* numbers a learner id
-in the order of first joins. A learner is *idle* once its script has made its last step, and work is
-*expected* from every live learner that is not far behind the newest version.
+each slot its relative speed as an integer, or 0 if it takes no part.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Sha
     if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
     speeds = {} if joining is None else {joining: 0.0}
-    speeds |= {learner.slot: learner.speed for learner in _expected(state, fragment)}
+    speeds |= {learner.slot: learner.speed for learner in _up_to_date_learners(state, fragment)}
     known = [speed for speed in speeds.values() if speed] or [1.0]
     average = ordered_sum(known) / len(known)
     fastest = max(known)
@@ -104,20 +102,20 @@ def have_scripts_ended(state: RunState) -> bool:
 
     Scripts that have stopped early do not end the run for one that may be restarted.
     """
-    if not any(map(_is_idle, state.live_learners)):
+    if not any(map(_has_made_last_step, state.live_learners)):
         return False
     has_last_step = any(learner.speed == IDLE_SPEED for learner in state.live_learners)
-    awaited = _expected(state, 0) if has_last_step else state.learners.values()
-    return all(map(_is_idle, awaited))
+    awaited = _up_to_date_learners(state, 0) if has_last_step else state.learners.values()
+    return all(map(_has_made_last_step, awaited))
 
 
-def _is_idle(learner: Learner) -> bool:
+def _has_made_last_step(learner: Learner) -> bool:
     return learner.work is not None and learner.work.is_idle
 
 
 def has_script_steps_left(state: RunState) -> bool:
     """Whether a learner that answers its rounds has yet to make its script's last step."""
-    reports = (learner.work for learner in _expected(state, 0) if not learner.is_absent)
+    reports = (learner.work for learner in _up_to_date_learners(state, 0) if not learner.is_absent)
     return any(work.step and not work.is_idle for work in reports if work)
 
 
@@ -128,7 +126,7 @@ def participation_of(state: RunState, fragment: int, present: Collection[str]) -
     throughput = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
     missing = ordered_sum(
         min(_tokens_per_second(learner), FASTER_MAX * throughput / len(present))
-        for learner in _expected(state, fragment)
+        for learner in _up_to_date_learners(state, fragment)
         if learner.id not in present
     )
     if not throughput:
@@ -136,7 +134,7 @@ def participation_of(state: RunState, fragment: int, present: Collection[str]) -
     return max(PARTICIPATION_MIN, round(throughput / (throughput + missing), 3))
 
 
-def _expected(state: RunState, fragment: int) -> list[Learner]:
+def _up_to_date_learners(state: RunState, fragment: int) -> list[Learner]:
     """The live learners whose version of this fragment is recent enough to expect work of them."""
     oldest = state.fragments[fragment].version + 1 - EXPECTED_VERSIONS_MAX
     return [learner for learner in state.live_learners if learner.adopted[fragment] >= oldest]

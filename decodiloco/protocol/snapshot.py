@@ -1,8 +1,7 @@
 """Encodes a `RunState` as a snapshot, and computes its digest.
 
-A *snapshot* lets a syncer or `replay` start from a recent state instead of folding the whole tape.
-It contains the Python field names of the state's classes. The *state digest* is recorded with each
-merge, so that every reader of the tape can check that it has folded the same state as the leader.
+A snapshot lets a syncer or `replay` start from a recent state instead of folding the whole tape. It
+contains the Python field names of the state's classes.
 
 `offers` are pending deltas, `said` is a sequence number, and `marks` are penalty points.
 """
@@ -72,7 +71,8 @@ def state_digest(state: RunState) -> bytes:
     It covers run, next position, fence, step, versions, digests of parameters, momentum and
     residual, open rounds with their deltas, inbox cursors, changed settings, and for each learner
     the incarnation, sequence number, penalty points, last merged steps and token outcomes.
-    FragmentMerged carries the digest of the state before it. Caching the encoded rows of unchanged
+    FragmentMerged carries the digest of the state before it, so that every reader of the tape can
+    check that it has folded the same state as the leader. Caching the encoded rows of unchanged
     accounts costs more than it saves.
     """
     learners = [state.learners[name] for name in sorted(state.learners)]

@@ -1,16 +1,8 @@
 """The state of a run, computed from the events on its tape and nothing else.
 
-Snapshots store the field names of these classes, so a field must not be renamed.
-
-A *position* is the number of an event on the tape. The first is 1, so 0 means "none". The run's
-`step` counts merges; a `learner_step` counts optimizer steps. A *round* asks the learners for
-deltas of one fragment, and collects them until its *window* closes. An *incarnation* of a learner
-lasts from one join to the next.
-
-A delta is *pending* from its admission until it is merged or discarded, and *waiting* while it is
-pending and in no closed window. The stored fields call deltas `offers`. There can be a thousand,
-and each event creates a new immutable map of them. They are grouped by fragment, so that adding or
-removing one copies only the deltas of its fragment.
+Snapshots store the field names of these classes, so a field must not be renamed. They call deltas
+`offers`, and the run's `step` counts merges, while a `learner_step` counts optimizer steps.
+Positions on the tape begin at 1, so 0 means "none".
 """
 
 from __future__ import annotations
@@ -64,7 +56,11 @@ NO_DELTAS: Mapping[int, PendingDelta] = MappingProxyType({})
 
 
 class PendingDeltas(Mapping[int, PendingDelta]):
-    """Deltas by position, iterated in the order of the tape."""
+    """Deltas by position, iterated in the order of the tape.
+
+    There can be a thousand, and each event creates a new immutable map of them. They are grouped by
+    fragment, so that adding or removing one copies only the deltas of its fragment.
+    """
 
     __slots__ = ("_by_fragment",)
 
@@ -129,7 +125,9 @@ class Learner(Value):
     """
 
     id: str
-    slot: int  # selects the data shard, so it stays the same across incarnations
+    # Numbers the ids in the order of their first joins. It selects the data shard, so it stays the
+    # same across incarnations.
+    slot: int
     incarnation: int  # position of its LearnerJoined; tells a replaced process from the new one
     nonce: bytes  # identifies the join, which is resent until it is on the tape
     region: str
@@ -177,7 +175,10 @@ class Learner(Value):
 
 
 class Round(Value):
-    """A round that is not merged yet. An abandoned merge opens it again."""
+    """A request for deltas of one fragment, which is not merged yet.
+
+    It collects deltas until its window closes. An abandoned merge opens it again.
+    """
 
     number: int
     fragment: int

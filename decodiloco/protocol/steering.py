@@ -3,8 +3,6 @@
 Settings of merges and of learners apply from the change's round on. The end, the quorum, strikes
 and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
 further round.
-
-A *fork* is a new run that continues this one. A *pin* is a merge whose state retention keeps.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from streams.value import replace
 KEEP_MERGES = "retention.keep_merges"
 BUDGET = "retention.budget_mb"
 STATES_MB = "retention.states_mb"
-PINS = "retention.pins"
+PINS = "retention.pins"  # merges whose states are kept
 CODEC_KEYS = ("codecs.delta", "codecs.fragment")
 CHANGEABLE_KEYS = (
     *SCHEDULE_KEYS,
@@ -111,12 +109,12 @@ def check_forkable(keys: Collection[str], fixed: tuple[str, ...] = MODEL_KEYS) -
 
 
 def with_implied_values(
-    run: RunConfig, asked: Mapping[str, Any], step: int, tokens: int
+    run: RunConfig, asked: Mapping[str, Any], merges: int, tokens: int
 ) -> dict[str, Any]:
     """The settings that were asked for, with those that follow from them.
 
     As in a config, a stated H or codec no longer adapts. A new schedule begins with a ramp, from
-    the run's clock at `step` merges and `tokens`.
+    the run's progress so far: its `merges` and `tokens`.
     """
     implied: dict[str, Any] = {}
     if "inner_steps" in asked:
@@ -126,13 +124,13 @@ def with_implied_values(
     if any(key in asked for key in CODEC_KEYS):
         implied["adapt.codecs"] = "false"
     if any(key in asked for key in SCHEDULE_KEYS):
-        implied |= ramp_values(run, step, tokens)
+        implied |= ramp_values(run, merges, tokens)
     return implied | dict(asked)
 
 
-def check_end(run: RunConfig, step: int, tokens: int, advice: str) -> None:
-    """Raises UsageError if a run at this clock has reached its end."""
-    for key, end, reached in (("steps", run.end.steps, step), ("tokens", run.end.tokens, tokens)):
+def check_end(run: RunConfig, merges: int, tokens: int, advice: str) -> None:
+    """Raises UsageError if a run with so many merges and tokens has reached its end."""
+    for key, end, reached in (("steps", run.end.steps, merges), ("tokens", run.end.tokens, tokens)):
         if end is not None and end <= reached:
             name = setting_name(f"run.end.{key}").removeprefix("run.")
             raise UsageError(f"{name} = {end}, but the run is at {reached}; {advice}")

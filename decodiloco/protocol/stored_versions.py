@@ -1,15 +1,13 @@
 """Decides when a fragment's whole state is stored, and which of the stored ones last.
 
 From rules 6 on a merge stores only its change, and a version is rebuilt from the last one that was
-stored *whole*, with its outer momentum.
+stored whole, with its outer momentum.
 
 With N = `store_every_versions`, version v of fragment f is due if N divides v + f, so fragments
 take turns. It is stored beside the later merges. Only the round that would make the next one due
 waits for it, so a new leader recomputes fewer than 2 N merges of a fragment, and N / 2 on average.
 
 In a long history, every fourth stored version lasts. The others are replaced by their successors.
-
-The *horizon* is the position below which blobs may be deleted.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Accounts for every token that a learner trained, per fragment.
 
-Tokens are numbered by the learner: 1, 2, 3 ... A token is *settled* once its outcome is final. An
-account keeps unsettled tokens as *spans*, which are ranges with the same history, and settled ones
-as totals. A delta is named by its position on the tape. The outcome of a token is, in this order:
+Tokens are numbered by the learner: 1, 2, 3 ... A delta is named by its position on the tape. The
+outcome of a token is, in this order:
 
 - merged, if a merged delta covers it;
 - once its work was overwritten, the outcome of the last delta that covered it, or else dropped;
@@ -59,10 +58,13 @@ class TokenSpan(Value):
 
 
 class FragmentAccount(Value):
-    """A learner's tokens for one fragment."""
+    """A learner's tokens for one fragment.
+
+    Those whose outcome is final are kept as totals, and the others as ranges with the same history.
+    """
 
     merged_step: int = 0  # its step in the last merged delta; no delta may begin before it
-    settled_tokens: int = 0  # tokens up to here are only counted, which keeps the account small
+    settled_tokens: int = 0  # up to here all outcomes are final, so tokens are only counted
     counts: tuple[int, ...] = (0,) * len(TOKEN_OUTCOMES)  # of those, in the order of TOKEN_OUTCOMES
     spans: tuple[TokenSpan, ...] = ()  # the tokens after them, without gaps
 

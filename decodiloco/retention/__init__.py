@@ -9,7 +9,6 @@
     budget       the settings that hold a store within a budget, by the estimates of `store_size`
     lost_states  which states a damaged delta costs
 
-The *horizon* is the position of a snapshot. The blobs of earlier events are *released*, except
-those of the events that it keeps, and a *sweep* deletes them. When it rises is part of the run's
-state machine (`decodiloco.protocol.horizon`), which knows positions but no blobs.
+When the horizon rises is part of the run's state machine (`decodiloco.protocol.horizon`), which
+knows positions but no blobs.
 """

@@ -1,7 +1,7 @@
 """Which blobs a run's store must have, and which a horizon has released, according to the tape.
 
 A horizon names the merges whose versions it keeps. Most versions are not stored, so keeping one
-means keeping its *chain*: the nearest stored version, and the patches and deltas since.
+means keeping the nearest stored version, and the patches and deltas since.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ class Merge(NamedTuple):
 
 
 class Release(NamedTuple):
-    """What a horizon lets go.
+    """The blobs that a horizon lets a sweep delete: those of earlier events that it does not keep.
 
-    `exposed` are the positions of the kept merges whose chains lose a way to be repaired: the
-    deltas that made their stored version, or a replaced version on the way.
+    `exposed` are the positions of the kept merges whose versions lose a way to be repaired: the
+    deltas that made their nearest stored version, or a replaced version on the way.
     """
 
     keys: list[str]
@@ -164,7 +164,7 @@ class Inventory:
 
     def has_stored_base(self, fragment: int, version: int) -> bool:
         """False if this version is rebuilt from the initial one."""
-        return any(merge.stored_at for merge in self._chain(fragment, version))
+        return any(merge.stored_at for merge in self._merges_to_rebuild(fragment, version))
 
     def _add_blobs(self, event: HistoryEvent) -> None:
         named = blobs_named_by(self._run, event)
@@ -219,7 +219,7 @@ class Inventory:
         position = self._merged_at.get((fragment, version))
         return None if position is None else self.merges[position]
 
-    def _chain(self, fragment: int, version: int) -> list[Merge]:
+    def _merges_to_rebuild(self, fragment: int, version: int) -> list[Merge]:
         """The merges from this version back to the nearest stored one, or to the first merge."""
         chain: list[Merge] = []
         while merge := self._merge_of(fragment, version - len(chain)):
@@ -228,15 +228,15 @@ class Inventory:
                 break
         return chain
 
-    def _chain_at(self, position: int) -> list[Merge]:
-        """The chain of the event at this position; empty unless that is a merge."""
+    def _merges_to_rebuild_at(self, position: int) -> list[Merge]:
+        """`_merges_to_rebuild` for the merge at this position; empty for another event."""
         merge = self.merges.get(position)
-        return self._chain(merge.fragment, merge.version) if merge else []
+        return self._merges_to_rebuild(merge.fragment, merge.version) if merge else []
 
     def _needed_for(self, kept: Collection[int]) -> set[int]:
         needed = set(kept)
         for position in kept:
-            for merge in self._chain_at(position):
+            for merge in self._merges_to_rebuild_at(position):
                 needed.add(merge.position)
                 needed.update([merge.stored_at] if merge.stored_at else merge.deltas)
         return needed
@@ -252,7 +252,11 @@ class Inventory:
         def loses_a_repair(merge: Merge) -> bool:
             return merge.once_stored_at in going or not going.isdisjoint(merge.deltas)
 
-        return [position for position in kept if any(map(loses_a_repair, self._chain_at(position)))]
+        return [
+            position
+            for position in kept
+            if any(map(loses_a_repair, self._merges_to_rebuild_at(position)))
+        ]
 
     def _blobs_at(self, positions: Iterable[int]) -> list[StoredBlob]:
         """Oldest first, and each once."""

@@ -1,12 +1,9 @@
 """Runs the leader's long commands as jobs, beside the loop that writes the tape.
 
 Merges, snapshots and the final digest are computed by `compute_commands` in a thread, or by a
-merger; deletions are in `decodiloco.retention`. Each job gives a draft of its event once its blobs
-are durable. Transient store errors are retried, and a job whose command is no longer pending is
+merger; deletions are in `decodiloco.retention`. Each job gives an `EventDraft` once its blobs are
+durable. Transient store errors are retried, and a job whose command is no longer pending is
 cancelled. A merge that waits for a blob blocks no other.
-
-A *draft* is an event that is decided when its turn to be appended comes. A *merger* is a process
-that merges on the leader's behalf.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Carries out the commands that compute: a merge, a snapshot, and the digest of the final model.
 
 These functions block. `command_runner` decides in which thread they run, and retries them.
-
-A command gives a *draft*: an event that is decided when its turn to be appended comes.
 """
 
 from __future__ import annotations

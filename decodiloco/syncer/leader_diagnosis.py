@@ -2,8 +2,6 @@
 
 `decodiloco.health` finds the problems; this file gives it the state and the heartbeats, and limits
 how often it looks.
-
-A *merged share* is the fraction of a learner's tokens that was merged.
 """
 
 from __future__ import annotations
@@ -39,8 +37,8 @@ class LeaderDiagnosis:
         self._log = ProblemLog(host.logger("syncer"))
         self._values: dict[str, HeartbeatValue] = {}  # the last diagnosis, for heartbeats
         self._due_seconds = host.monotonic()  # when to diagnose next
-        self._shares_due_seconds = self._due_seconds  # when to compute the merged shares next
-        self._low_shares: list[Problem] = []
+        self._shares_due_seconds = self._due_seconds  # when to count the merged tokens next
+        self._low_shares: list[Problem] = []  # learners of whose tokens too few were merged
         self._budgeted_learners = 0  # for how many the store's budget was checked
 
     def annotate(self, own: Heartbeat, state: RunState) -> Heartbeat:

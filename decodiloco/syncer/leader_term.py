@@ -1,9 +1,7 @@
 """A leader's term: turns inbox messages and pending commands into batches on the tape.
 
-A *term* lasts from a syncer's takeover until the tape has a higher *fence*, which means that
-another syncer leads. Messages, commands that are due and finished jobs each give a *draft* of an
-event (`decodiloco.protocol.draft_events`). One batch of them is in flight at a time, and its events
-reach the state only when they are read back.
+Messages, commands that are due and finished jobs each give an `EventDraft`. One batch of them is in
+flight at a time, and its events reach the state only when they are read back.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ FLOOD_PAUSE_SECONDS = 0.005  # for heartbeats to go out while messages pile up; 
 
 
 class LeaderTerm:
-    """One syncer leading under one fence."""
+    """One syncer's time as leader: from its takeover until the tape has another's, higher fence."""
 
     def __init__(
         self,
@@ -98,7 +96,7 @@ class LeaderTerm:
         tasks.append(asyncio.create_task(self._abort_stale_uploads(), name="abort uploads"))
         try:
             while self._follower.state.fence == self.fence and not is_over():
-                await self._step(runner)
+                await self._write_or_wait(runner)
                 # A heartbeat takes several turns of the loop. Batches of invalid messages await
                 # nothing, so without a real pause each of these turns would last a whole batch.
                 is_flooded = self._messages.qsize() >= BATCH_MAX
@@ -149,7 +147,7 @@ class LeaderTerm:
                 self._log.warning(f"{what} unreachable; retrying", error=str(error))
                 await asyncio.sleep(self._times.heartbeat_seconds)
 
-    async def _step(self, runner: CommandRunner) -> None:
+    async def _write_or_wait(self, runner: CommandRunner) -> None:
         """Writes one batch, or waits for a change if there is nothing to write."""
         state = self._follower.state
         commands = self._commands_to_check(state)
@@ -177,7 +175,7 @@ class LeaderTerm:
             await asyncio.sleep(min(GATHERING_SECONDS * len(state.learners), due_seconds / 2))
 
     def _commands_to_check(self, state: RunState) -> tuple[Command, ...]:
-        """The pending commands for this step, and a version to store if a learner needs one."""
+        """The pending commands to look at now, and a version to store if a learner needs one."""
         if self._repair and _is_repaired(state, self._repair):
             self._repair = None
         # Like silence, this is checked only once in a heartbeat.

@@ -1,7 +1,5 @@
 """The leader's client for mergers: the I/O around `MergeRequest`.
 
-A *merger* is a process that merges, and stores versions, on the leader's behalf.
-
 Mergers are discovered by their heartbeats and polled until they finish. If one fails or falls
 silent, the next is tried; if none is left, the syncer does the work itself. The tape does not
 record who merged, because the result is bit-identical.

@@ -1,10 +1,8 @@
 """The syncer process: follows the tape, and writes it while it is the leader.
 
 `decodiloco.protocol` makes the decisions; this package adds clock, queues and threads. A syncer
-*stands by* until the leader is silent, and then *takes over* by appending an event with the next
-*fence*. First start, restart and failover take the same code path.
-
-A *term* is one syncer's time as leader.
+stands by until the leader is silent, and then takes over by appending an event with the next fence.
+First start, restart and failover take the same code path.
 """
 
 from __future__ import annotations

@@ -95,13 +95,13 @@ def test_limits_of_norms_are_finite_and_never_refuse_a_delta_of_zeros(rules, coh
     norms = tuple(map(length, cohort))
     history = tuple(map(length, earlier))
     window = WindowNorms(
-        rules, norms, (24,) * len(norms), dict(enumerate(norms)), history, peak=0.0
+        rules, norms, (24,) * len(norms), dict(enumerate(norms)), history, highest_median=0.0
     )
 
     after, peak = window.next_history(2.0, history, is_waking=False)
 
     assert all(0.0 <= each < math.inf for each in (*window.references(), *after, peak))
-    assert all(0.0 < clip <= 1.0 for clip in window.early_clips(2.0))
+    assert all(0.0 < clip <= 1.0 for clip in window.whole_delta_clips(2.0))
     assert not any(gates.check_norm(0.0, each, 100.0) for each in window.references())
 
 
@@ -111,11 +111,16 @@ def test_zeros_of_others_and_of_earlier_versions_set_no_limit(rules, delta, othe
     norms = (length(delta), *[0.0] * others)
 
     window = WindowNorms(
-        rules, norms, (24,) * len(norms), dict(enumerate(norms)), (0.0,) * versions, peak=0.0
+        rules,
+        norms,
+        (24,) * len(norms),
+        dict(enumerate(norms)),
+        (0.0,) * versions,
+        highest_median=0.0,
     )
 
     assert gates.check_norm(norms[0], window.references()[0], 100.0) is None
-    assert set(window.early_clips(2.0)) <= {1.0}
+    assert set(window.whole_delta_clips(2.0)) <= {1.0}
 
 
 @each_rule

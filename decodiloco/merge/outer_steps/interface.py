@@ -1,8 +1,4 @@
-"""What an outer step is, and what a merge gives it for each tensor.
-
-The *outer step* is the optimizer that applies the merged deltas, the *outer gradient*, to the
-previous version of a fragment. H is the usual number of inner steps in a delta.
-"""
+"""What an outer step is, and what a merge gives it for each tensor."""
 
 from __future__ import annotations
 
@@ -27,7 +23,10 @@ STATE_PREFIX = "~"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OuterStep:
-    """An outer optimizer. Its bits must not depend on the machine (`decodiloco.exact`)."""
+    """An optimizer that applies the outer gradient to the previous version of a fragment.
+
+    Its bits must not depend on the machine (`decodiloco.exact`).
+    """
 
     name: str
     """Its value of `outer.method`."""

@@ -1,8 +1,8 @@
 """Isotropic merging (IsoLoCo, arXiv 2607.03011): Nesterov on matrices with a flattened spectrum.
 
-A few steep directions dominate a delta. Momentum overshoots in those, while all others need more
-of it. So each strip X of a hidden matrix's outer gradient becomes w(G) X, where G is X Xᵀ over its
-mean eigenvalue, and
+A few steep directions dominate a delta. Momentum overshoots in those, while all others need more of
+it. So each range of rows X of a hidden matrix's outer gradient becomes w(G) X, where G is X Xᵀ over
+its mean eigenvalue, and
 
     w(λ) = p f(λ) / max(1, ‖f(G) X‖ / ‖X‖) + (1 - p) s,    f(λ) = λ² / (λ + ε)³ + t.
 
@@ -16,7 +16,7 @@ After an outage, deltas hold so many steps that extrapolating them would oversho
 has k > 1.25 times the usual work, only the fraction √(1.25 / k) is treated like this, and the rest
 is averaged. docs/explanation/outer-step.md explains the constants.
 
-A *strip* is a range of rows. `exact_matrices` makes the products independent of the machine.
+`exact_matrices` makes the products independent of the machine.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from decodiloco.merge.outer_steps.exact_matrices import (
     to_integers,
 )
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
-from decodiloco.merge.outer_steps.nesterov import WORK_SLACK, gradient_scale, step_by_work
+from decodiloco.merge.outer_steps.nesterov import WORK_TOLERANCE, gradient_scale, step_by_work
 
 # ε is about the size of the eigenvalues of q4's quantization error, which must not be amplified.
 EPSILON = 1 / 64
@@ -56,8 +56,8 @@ WARMUP_ROWS = 16
 LOW_RANK_BAND = 1 / 8
 AVERAGED_SCALE = 0.5  # times η (1 + μ) this is about 1: the model moves to the learners' mean
 
-# A strip has 64 to 127 rows. More rows would flatten more directions together, but the cost per
-# element grows with them, and WEIGHT_BITS allows at most 128.
+# A matrix is flattened in strips of 64 to 127 rows. More rows would flatten more directions
+# together, but the cost per element grows with them, and WEIGHT_BITS allows at most 128.
 STRIP_ROWS = 64
 # A matrix of few columns, such as LoRA's B, has a small Gram matrix, so its strips can be taller.
 NARROW_ROWS = 4096
@@ -85,7 +85,7 @@ def _apply(update: TensorUpdate) -> None:
     """Flattens the outer gradient of a hidden matrix, or scales any other; then takes the step."""
     stacked, rows, columns = as_matrices(update.tensor.shape)
     scale = update.settings["plain_scale"]
-    stepped = math.sqrt(min(1.0, WORK_SLACK / update.window.work))
+    stepped = math.sqrt(min(1.0, WORK_TOLERANCE / update.window.work))
     averaged = (1 - stepped) * AVERAGED_SCALE * update.mean_share
     # The mean is over all learners, since the absent ones will bring the same progress again.
     averaged *= update.window.attendance / gradient_scale(update.window)

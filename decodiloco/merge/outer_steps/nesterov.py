@@ -23,7 +23,7 @@ from decodiloco.exact import to_float32
 from decodiloco.merge import tensor_compiled, tensor_numpy
 from decodiloco.merge.outer_steps.interface import MOMENTUM, MergeWindow, OuterStep, TensorUpdate
 
-WORK_SLACK = 1.25  # within this factor a window counts as usual, as after a short pause
+WORK_TOLERANCE = 1.25  # within this factor a window counts as usual, as after a short pause
 # `step_by_work` scales the momentum by about the inverse of `spent`, which must fit into float32.
 SPENT_MIN = 2.0**-40
 
@@ -49,7 +49,7 @@ NESTEROV = OuterStep(
 
 def gradient_scale(window: MergeWindow) -> float:
     """The factor g / Δ of the formula above."""
-    return math.sqrt(min(1.0, WORK_SLACK * min(window.attendance, window.work)))
+    return math.sqrt(min(1.0, WORK_TOLERANCE * min(window.attendance, window.work)))
 
 
 def step_by_work(update: TensorUpdate) -> None:

@@ -61,7 +61,7 @@ def full_disk_is_final():
 @bug("merged from these bytes", faults=("early-blow-up",))
 def early_deltas_unclipped():
     """Gates: small windows of the first versions are not clipped."""
-    yield constant(WindowNorms, "early_clips", ())
+    yield constant(WindowNorms, "whole_delta_clips", ())
 
 
 @bug("merged from these bytes", faults=("early-blow-up",))

@@ -60,7 +60,7 @@ def test_a_linear_warm_up_from_zero_passes_with_500_inner_steps():
     for version in range(7):
         norm = 251.5 + 500 * version
         window = WindowNorms(2, (norm,), (500,), {0: norm}, history, 0.0)
-        assert window.early_clips(2.0) == (1.0,) and norm < 100 * window.references()[0]
+        assert window.whole_delta_clips(2.0) == (1.0,) and norm < 100 * window.references()[0]
         history, _ = window.next_history(2.0, history, is_waking=False)
     assert (
         WindowNorms(2, (1.0, 250.5), (1, 500), {0: 1.0, 1: 250.5}, (), 0.0).references()[1] > 250.5
