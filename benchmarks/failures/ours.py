@@ -19,7 +19,8 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.address import DEFAULT_PORT
 from decodiloco.launch import invitations
 from decodiloco.launch.config import folder_store
-from decodiloco.launch.folder import is_reachable, start_server, write_config
+from decodiloco.launch.embedded_server import is_reachable, start_server
+from decodiloco.launch.folder import write_config
 
 RUN = "gpt"
 PROGRAM = sys.executable, "-m", "decodiloco"

@@ -93,7 +93,8 @@ def restore(
         raise UsageError("give either --replace or --give-up-lost-events, not both")
     path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
-    from decodiloco.launch.folder import check_own_store, embedded_server, was_locked_by_up
+    from decodiloco.launch.embedded_server import embedded_server
+    from decodiloco.launch.folder import check_own_store, was_locked_by_up
     from decodiloco.launch.relayed_progress import printed_progress
     from decodiloco.operate.restore import restore_run
     from decodiloco.process.progress import progress

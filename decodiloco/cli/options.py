@@ -40,7 +40,7 @@ WaitForOpen = Annotated[
 def given_command(context: typer.Context) -> tuple[str, ...]:
     """The user's command, checked; empty if there is none."""
     if command := tuple(context.meta.get("command", ())):
-        from decodiloco.launch.scripts import check_command
+        from decodiloco.launch.command_checks import check_command
 
         check_command(command)
     return command

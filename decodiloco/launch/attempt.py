@@ -1,7 +1,4 @@
-"""One start of a user's command: shows its output, watches it for hangs, and sees it end.
-
-The command may be a shell or torchrun. Its *scripts* are those of its processes that have joined.
-"""
+"""One start of a user's command: shows its output, watches it for hangs, and sees it end."""
 
 from __future__ import annotations
 
@@ -35,7 +32,11 @@ LAST_LINES_SHOWN = 10  # of a quiet script that fails without one
 
 
 class Attempt:
-    """Create it before the command starts. `shows_info` is as in `ScriptOutput`."""
+    """Runs a learner's command once. Create it before the command starts.
+
+    The command may be a shell or torchrun, with the script in its child processes. `shows_info` is
+    as in `ScriptOutput`.
+    """
 
     def __init__(
         self,
@@ -61,7 +62,7 @@ class Attempt:
         # Ranks outlive a killed torchrun, in sessions of their own, and would keep their GPUs.
         self._processes: list[psutil.Process] = []
         self._listed_seconds = 0.0  # when `_processes` was read
-        self._has_seen_all = False  # that was after a step, which takes every rank
+        self._has_listed_all_ranks = False  # the list was read after a step, so it has every rank
         self._looked_seconds = time.monotonic()
         self._touched = 0  # the stage file's time of modification, at the last look
         self._launch.forget_stages()
@@ -74,25 +75,30 @@ class Attempt:
         bars = self._display.bars
         stdin = None if has_input else DEVNULL
         needs_stdin = not has_input and os.isatty(STDIN)  # `stty size` asks that one
-        if bars.isatty() or needs_stdin:
-            self._open_terminal(bars.fileno() if bars.isatty() else STDIN)
+        has_terminal_output = bars.isatty()
+        if has_terminal_output or needs_stdin:
+            self._open_terminal(bars.fileno() if has_terminal_output else STDIN)
         if self._terminal is None:
             return await self._supervisor.run_process(self._spec, stdin)
-        end = self._terminal.script_end
-        output = end if bars.isatty() else None
-        status = await self._supervisor.run_process(
-            self._spec, end if needs_stdin else stdin, output
-        )
+        if needs_stdin:
+            stdin = self._terminal.script_end
+        output = self._terminal.script_end if has_terminal_output else None
+        status = await self._supervisor.run_process(self._spec, stdin, output)
         await self._terminal.close()
         return status
 
     def look(self) -> None:
-        """Call it often while the command runs, and once after its end."""
+        """Reads the script's stages, passes on a resize of the terminal, and checks for a hang.
+
+        Call it often while the command runs, and once after its end.
+        """
         now_seconds = time.monotonic()
         elapsed_seconds = now_seconds - self._looked_seconds
         self._looked_seconds = now_seconds
         # A list reads every process of the machine, so it is rare once all ranks are running.
-        list_seconds = RANKS_POLL_SECONDS if self._has_seen_all else RANKS_START_POLL_SECONDS
+        list_seconds = (
+            RANKS_POLL_SECONDS if self._has_listed_all_ranks else RANKS_START_POLL_SECONDS
+        )
         if now_seconds - self._listed_seconds >= list_seconds:
             self.list_processes()
         self.stages = self._launch.stages()
@@ -105,10 +111,13 @@ class Attempt:
         """Prints the new lines of its log, and returns them. Also draws its progress bars."""
         bars = self._display.bars
         if self._is_editing:
-            bars.echo(echo := self._output.take_echo())
-            self._is_editing = self._display.is_prompting = not (has_ended or echo.endswith("\n"))
+            echo = self._output.take_echo()
+            bars.echo(echo)
+            self._is_editing = not (has_ended or echo.endswith("\n"))
+            self._display.is_prompting = self._is_editing
         if self._is_editing:
             return []
+        # Given the time, the output turns bars into lines, for a display that cannot draw them.
         now_seconds = None if bars.can_draw or self.is_quiet else time.monotonic()
         lines = [*self._output.new_lines(now_seconds, has_ended)]
         if not self.is_quiet:
@@ -123,24 +132,32 @@ class Attempt:
     def show_error(self) -> None:
         """After a failure, prints what a quiet script has said last, from its traceback on."""
         lines = [*self._hidden]
-        starts = (n for n, line in enumerate(lines) if "Traceback (most recent call last)" in line)
-        for line in lines[next(starts, -LAST_LINES_SHOWN) :]:
+        start = -LAST_LINES_SHOWN
+        for number, line in enumerate(lines):
+            if "Traceback (most recent call last)" in line:
+                start = number
+                break
+        for line in lines[start:]:
             self._display.print(self._prefix + line)
 
     def show_prompt(self) -> None:
+        """Prints the script's unfinished line if that asks for input."""
         if prompt := self._output.take_prompt():
             self._display.bars.show(self._spec.id, [])
             self._display.print(self._prefix + prompt, is_prompt=True)
             self._is_editing = self._terminal is not None and is_editing_input()
 
     def list_processes(self) -> None:
-        """Call it before a signal: the children of a shell that has died cannot be found."""
+        """Remembers the command's processes, so that they can be killed later.
+
+        Call it before a signal: the children of a shell that has died cannot be found.
+        """
         pid = self._supervisor.pid(self._spec.name)
         if pid is None:
             return
         self._group = pid
         self._listed_seconds = time.monotonic()
-        self._has_seen_all = bool(self.stages["stepped"])
+        self._has_listed_all_ranks = bool(self.stages["stepped"])
         with suppress(psutil.Error):
             command = psutil.Process(pid)
             self._processes = [command, *command.children(recursive=True)]
@@ -153,14 +170,14 @@ class Attempt:
         """
         began_seconds = time.monotonic()
         may_ignore_signal = is_interrupted
-        while self._is_running or any(map(_is_alive, self._scripts())):
+        while self._is_running or any(map(_is_alive, self._joined_processes())):
             waited_seconds = time.monotonic() - began_seconds
             if waited_seconds > seconds_max:
                 self.kill()
                 break
             if may_ignore_signal and waited_seconds > INTERRUPT_SECONDS:
                 may_ignore_signal = False
-                if not self._launch.stages()["left"]:
+                if not self._launch.stages()["left"]:  # it has ignored SIGINT
                     self._signal_group(signal.SIGTERM)
             if is_interrupted:
                 self.show_output(has_ended=False)
@@ -185,6 +202,7 @@ class Attempt:
         return self._supervisor.pid(self._spec.name) is not None
 
     def _open_terminal(self, like: int) -> None:
+        """Gives the command a terminal with the size of the file descriptor `like`, or warns."""
         try:
             log = self._supervisor.log_path(self._spec)
             self._terminal = LearnerTerminal(log, like, len(self._prefix))
@@ -195,7 +213,8 @@ class Attempt:
         variables = *self._spec.variables, ("PYTHON_BASIC_REPL", "1")
         self._spec = replace(self._spec, variables=variables)
 
-    def _scripts(self) -> Iterator[psutil.Process]:
+    def _joined_processes(self) -> Iterator[psutil.Process]:
+        """The command's processes that have joined the run."""
         stages = self._launch.stages()
         return (process for process in self._processes if stages[f"{PID_MARK}{process.pid}"])
 
@@ -204,11 +223,13 @@ class Attempt:
             signal_group(self._group, number)
 
     def _watch_for_hang(self, elapsed_seconds: float) -> None:
+        """Has the script print its stacks if it may hang, and kills it if it does."""
         touched = self._launch.touched()
         is_still = touched == self._touched
         self._touched = touched
-        if is_still and (self._display.is_prompting or any(map(_is_paused, self._processes))):
-            return
+        is_prompting = self._display.is_prompting
+        if is_still and (is_prompting or any(map(_is_paused, self._processes))):
+            return  # waiting for input, or for a debugger, is no hang
         finding = self._pauses.look(self.stages, touched, elapsed_seconds)
         if finding is None:
             return

@@ -10,6 +10,7 @@ from typing import Any, TextIO
 from rich.cells import set_cell_size
 
 ERASE_BELOW = "\r\x1b[J"
+CURSOR_UP = "\x1b[A"
 
 
 class BarArea:
@@ -29,6 +30,7 @@ class BarArea:
         return getattr(self._stream, name)
 
     def write(self, text: str) -> int:
+        """Erases the bars, writes the text, and draws the bars again if the line is complete."""
         erase = ERASE_BELOW if self._is_drawn else ""
         if text:
             self._is_within_line = not text.endswith("\n")
@@ -44,16 +46,17 @@ class BarArea:
             self.echo("")
 
     def echo(self, text: str) -> None:
-        """Writes it at once. A closed terminal never ends the run."""
+        """Writes the text and flushes it. A closed terminal never ends the run."""
         with suppress(OSError):
             self.write(text)
             self._stream.flush()
 
     def _drawing(self) -> str:
+        """The text that draws all bars, cut to the terminal's size, and moves the cursor back."""
         rows = [row for _, bars in sorted(self._bars.items()) for row in bars]
         if not rows:
             return ""
         columns, lines = os.get_terminal_size(self._stream.fileno())
         rows = rows[: max(1, (lines or 24) - 1)]
         fitted = [set_cell_size(row, columns or 80).rstrip() for row in rows]
-        return "\n".join(fitted) + "\r" + "\x1b[A" * (len(rows) - 1)
+        return "\n".join(fitted) + "\r" + CURSOR_UP * (len(rows) - 1)

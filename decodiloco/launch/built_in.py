@@ -38,10 +38,15 @@ TENSORS_PER_LAYER = 6  # of the built-in decoder
 
 
 class BuiltInTrainer:
-    """A `ClusterWorkload`. Raises UsageError for a wrong folder, config or text."""
+    """The `ClusterWorkload` that runs our own learners, and an evaluator beside them.
+
+    Raises UsageError for a wrong folder, config or text.
+    """
 
     def __init__(self, machine: LocalMachine, requested: Config) -> None:
-        folder, size, note = machine.folder, machine.size, machine.display.note
+        folder = machine.folder
+        size = machine.size
+        note = machine.display.note
         if suffix := command_suffix(folder):
             raise UsageError(
                 f"the run in {folder} trains a script's model; add its command, after your "
@@ -51,14 +56,15 @@ class BuiltInTrainer:
         self.config = _prepare_folder(folder, requested, size.ranks, bool(devices), note)
         planned = learner_processes(str(folder), size.learners, size.ranks)
         planned += spot_processes(str(folder), size.learners_max - size.learners, size.ranks)
-        placed = [
-            *map(_on_device, planned, devices, strict=False)
-        ] or planned  # unchanged without devices
-        self.learners: Sequence[ProcessSpec] = placed
+        if devices:
+            planned = tuple(map(_on_device, planned, devices, strict=False))
+        self.learners: Sequence[ProcessSpec] = [*planned]
         self._machine = machine
 
     async def create_run(self, tape: Tape) -> None:
-        folder, supervisor = self._machine.folder, self._machine.supervisor
+        """Runs `decodiloco open`, and shows its warnings."""
+        folder = self._machine.folder
+        supervisor = self._machine.supervisor
         if source := self.config.run.model.source:
             self._machine.display.note(f"loading {source}; see {folder}/logs/open.log")
         opener = role_process(str(folder), "open")
@@ -68,11 +74,13 @@ class BuiltInTrainer:
             self._machine.display.note(warning)
 
     async def continue_run(self, tape: Tape) -> None:
-        """Its learners find all that they need in the run."""
+        """Does nothing: the learners find all that they need in the run."""
 
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
-        machine, folder = self._machine, str(self._machine.folder)
-        processes = [each for each in self.learners if not progress.has_finished(each.id)]
+        """Keeps the unfinished learners and the evaluator running."""
+        machine = self._machine
+        folder = str(self._machine.folder)
+        processes = [spec for spec in self.learners if not progress.has_finished(spec.id)]
         # Started late, it would miss a short run's last merge.
         processes.append(role_process(folder, "evaluator"))
         if machine.size.listen and progress.state.closed is None:
@@ -88,6 +96,7 @@ class BuiltInTrainer:
         return progress.is_finished()
 
     def idle_seconds_max(self, is_closed: bool) -> float:
+        """How long the tape may stand still. Loading or compiling a model takes much longer."""
         run = self.config.run
         seconds: float = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
         if run.model.source or run.training.compile:
@@ -97,13 +106,14 @@ class BuiltInTrainer:
         return seconds
 
     async def stop(self, progress: RunProgress | None) -> None:
+        """Stops the learners and the other processes of the trainer."""
         supervisor = self._machine.supervisor
-        learners = [each.name for each in self.learners]
+        learners = [spec.name for spec in self.learners]
         if progress and progress.state.closed is not None:  # they exit by themselves
             await supervisor.wait_ended(learners)
         # To SIGTERM a learner answers that it was preempted. One that has joined handles SIGINT.
         joined = {*progress.live_learners} - progress.starting if progress else ()
-        asked = [each.name for each in self.learners if each.id in joined]
+        asked = [spec.name for spec in self.learners if spec.id in joined]
         await supervisor.stop([*learners, "evaluator", "open", "tokenize"], interrupted=asked)
 
 
@@ -120,9 +130,10 @@ def _prepare_folder(
     they raise ConfigDiffers or TextChanged.
     """
     existing = existing_config(folder)
-    config = new = with_batch(requested, ranks, has_gpus)
+    new_config = with_batch(requested, ranks, has_gpus)
+    config = new_config
     if existing is None:
-        text_id = _check_training(new, ranks)
+        text_id = _check_training(new_config, ranks)
     else:
         try:
             config, text_id = _check_continuation(folder, existing, requested, ranks)
@@ -131,7 +142,8 @@ def _prepare_folder(
             refusal = error
         is_corrected = refusal is not None or config.run != requested.run
         if is_corrected and is_replaceable(folder, existing):
-            config, text_id = new, _check_training(new, ranks)
+            config = new_config
+            text_id = _check_training(new_config, ranks)
             set_aside(folder, existing, note)
         elif refusal is not None:
             raise refusal
@@ -143,14 +155,15 @@ def _check_continuation(
     folder: Path, existing: Config, requested: Config, ranks: int
 ) -> tuple[Config, str]:
     """The config that continues the folder's run, and the id of its text."""
-    opened = stored_settings(existing)
-    check_same_run(folder, requested, opened)
+    stored = stored_settings(existing)
+    check_same_run(folder, requested, stored)
     config = continued_config(existing, requested)
-    text_id = _check_training(resolve_config(config, opened) if opened else config, ranks)
+    text_id = _check_training(resolve_config(config, stored) if stored else config, ranks)
     path = folder / TEXT_ID_FILE
-    before = path.read_text("utf-8", "replace").strip() if path.exists() else text_id
-    if text_id not in (before, "") and not config.here.accept_changed_text:
-        raise TextChanged(before, text_id)
+    earlier_id = path.read_text("utf-8", "replace").strip() if path.exists() else text_id
+    has_changed = text_id not in (earlier_id, "")  # text on the hub has no id
+    if has_changed and not config.here.accept_changed_text:
+        raise TextChanged(earlier_id, text_id)
     return config, text_id
 
 
@@ -163,16 +176,18 @@ def _check_training(config: Config, ranks: int) -> str:
     check_batch_split(run.training.batch_sequences, ranks)
     if run.model.source:  # the opener checks the model and samples the text
         check_installed()
-        if ON_HUB.fullmatch(split_choice(run.training.data)[0]):
+        source, *_ = split_choice(run.training.data)
+        if ON_HUB.fullmatch(source):
             return ""  # the run pins a commit, whatever the hub has now
         sizes = {name: file.stored_bytes for name, file in find_text(run.training.data).items()}
         text_id = blake3(pack(sizes)).hexdigest(8)
     else:
         text_id = read_corpus(run.training, run.model.context).text_id()
-    surely_fit = run.model.layers * (1 if run.partition == "layer" else TENSORS_PER_LAYER)
-    if not run.model.source and "fragments" in run.model_fields_set and run.fragments > surely_fit:
+    fragments_that_fit = run.model.layers * (1 if run.partition == "layer" else TENSORS_PER_LAYER)
+    may_have_too_many = "fragments" in run.model_fields_set and run.fragments > fragments_that_fit
+    if may_have_too_many and not run.model.source:
         from decodiloco.fragments.trained_tensors import trained_tensors
         from decodiloco.training.gpt import build_gpt
 
-        trained_tensors(build_gpt(run.model)).layout(run)
+        trained_tensors(build_gpt(run.model)).layout(run)  # raises if they do not fit
     return text_id

@@ -24,7 +24,7 @@ from decodiloco.launch.dozing import DozingSelector
 from decodiloco.launch.faults.injector import FaultInjector, hold_absent
 from decodiloco.launch.folder import existing_config
 from decodiloco.launch.invitations import invite, provision_guests
-from decodiloco.launch.logs import keep_rotating
+from decodiloco.launch.log_rotation import keep_rotating
 from decodiloco.launch.lost_host import refuse_lost_tape, restore_lost_tape
 from decodiloco.launch.plan import ClusterSize, ProcessSpec, merger_processes, syncer_processes
 from decodiloco.launch.progress import RunProgress
@@ -95,7 +95,9 @@ class Cluster:
     def __init__(self, machine: LocalMachine, config: Config, workload: ClusterWorkload) -> None:
         self.progress: RunProgress | None = None
         self.selector = DozingSelector()  # for the event loop of `run`
-        self._machine, self._config, self._workload = machine, config, workload
+        self._machine = machine
+        self._config = config
+        self._workload = workload
         self._note = machine.display.note
         self._is_new_folder = existing_config(machine.folder) is None
         self._syncers = syncer_processes(str(machine.folder), machine.size.syncers)
@@ -113,7 +115,8 @@ class Cluster:
 
     async def run(self) -> None:
         """Start or continue the run and follow it to its end; always stop all processes."""
-        folder, supervisor = self._machine.folder, self._machine.supervisor
+        folder = self._machine.folder
+        supervisor = self._machine.supervisor
         for name in await asyncio.to_thread(stop_leftover_processes, folder):
             self._note(f"stopped {name}, left over from an earlier start")
         async with AsyncExitStack() as servers:
@@ -142,14 +145,17 @@ class Cluster:
                 await asyncio.shield(self._stop(backends, is_finished))
 
     async def _run_to_end(self, backends: Backends, servers: AsyncExitStack) -> None:
-        folder, size = self._machine.folder, self._machine.size
+        """Creates or continues the run, starts its processes, and waits until it is finished."""
+        folder = self._machine.folder
+        size = self._machine.size
         supervisor = self._machine.supervisor
         if self._is_new_folder:  # it loads while the run is created
             self._start(self._keep_syncer(self._syncers[0]))
         if size.has_faults:  # scripts start with the run's creation
             hold_absent(supervisor, size, size.faults)
         earlier_end = await self._create_or_continue(backends.tape)
-        self.progress = progress = await self._open(backends)
+        progress = await self._open(backends)
+        self.progress = progress
         if size.listen is not None:
             await provision_guests(self._config, AccessFolder(folder))
         await self._catch_up(backends.tape, progress, earlier_end)
@@ -161,12 +167,14 @@ class Cluster:
             module = self._machine.replay.dashboard_module
             page = running_page(module, folder, size.page_port, supervisor, self._machine.display)
             await servers.enter_async_context(page)
-        inbox, is_closed = backends.inboxes[self._config.here.region], bool(progress.state.closed)
+        inbox = backends.inboxes[self._config.here.region]
+        is_closed = bool(progress.state.closed)
         if size.has_faults:
             self._start(FaultInjector(progress, supervisor, inbox, size, self._note).run())
         self._start(self._workload.train(progress, inbox))
         self._start(self._wait_for_learners(inbox, progress))
-        for syncer in self._syncers[1:] if self._is_new_folder else self._syncers:
+        unstarted_syncers = self._syncers[1:] if self._is_new_folder else self._syncers
+        for syncer in unstarted_syncers:
             self._start(self._keep_syncer(syncer))
         if not is_closed:
             for merger in self._mergers:
@@ -186,9 +194,14 @@ class Cluster:
         self._copies = TapeCopies(backends, self._machine.folder, self._machine.replay, self._note)
 
     async def _create_or_continue(self, tape: Tape) -> int:
-        """Returns where earlier starts ended. A new run's processes may have written since."""
+        """Lets the workload create the run if the tape is empty, or else continue it.
+
+        Returns the position at which earlier starts ended. A new run's processes may have written
+        since.
+        """
         with self._keeping_folder_reusable():
-            if not (earlier_end := await last_position(tape)):
+            earlier_end = await last_position(tape)
+            if not earlier_end:
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(tape)
             else:
@@ -196,11 +209,13 @@ class Cluster:
         return max(1, earlier_end)
 
     async def _open(self, backends: Backends) -> RunProgress:
+        """Reads the run's first event, and resumes its progress from the snapshot, if any."""
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)
         opening = await asyncio.to_thread(read_opening, backends.store, first.event)
-        run, asked = opening.run, self._config.run
-        if (run.outer, run.fragments) != (asked.outer, asked.fragments):
+        run = opening.run
+        requested = self._config.run
+        if (run.outer, run.fragments) != (requested.outer, requested.fragments):
             self._machine.display.detail(
                 f"outer optimizer: {run.outer.method}, lr {run.outer.lr}, momentum "
                 f"{run.outer.momentum}; the model is merged in {run.fragments} fragments"
@@ -211,7 +226,7 @@ class Cluster:
 
     @contextmanager
     def _keeping_folder_reusable(self) -> Iterator[None]:
-        """A new folder does not keep the config of a run that it has failed to get."""
+        """Deletes a new folder's run.toml if its run can be neither created nor reached."""
         try:
             yield
         except TransientError:
@@ -220,6 +235,7 @@ class Cluster:
             raise
 
     async def _check_or_restore_tape(self, backends: Backends) -> None:
+        """Restores a lost tape from the archive under --restore. Otherwise raises if it is lost."""
         machine = self._machine
         if machine.size.restore:
             await restore_lost_tape(backends, machine.folder, machine.supervisor, self._note)
@@ -247,10 +263,15 @@ class Cluster:
         progress.restart(self._starting_learners())
 
     def _note_missing_learners(self, progress: RunProgress) -> None:
-        run, size = progress.state.config, self._machine.size
+        """Says so if merging needs more learners than this machine starts."""
+        run = progress.state.config
+        size = self._machine.size
         is_met = len(progress.state.learners) >= run.learners_min  # by all who have ever joined
-        limits = ("learners_min", 0 if is_met else run.learners_min), ("quorum", run.quorum)
-        key, needed = max(limits, key=lambda each: each[1])
+        key = "learners_min"
+        needed = 0 if is_met else run.learners_min
+        if run.quorum > needed:
+            key = "quorum"
+            needed = run.quorum
         if needed > size.learners_max and size.listen:
             self._note(
                 f"run.{key} is {needed}: merging begins when invited machines have joined; "
@@ -263,7 +284,10 @@ class Cluster:
             )
 
     async def _keep_syncer(self, syncer: ProcessSpec) -> None:
-        """A syncer exits with its run; a late evaluator or learner that needs it restarts it."""
+        """Starts a syncer once it is needed, and keeps it running.
+
+        A syncer exits with its run; a late evaluator or learner that needs it restarts it.
+        """
         await self._learners_joined.wait()
         if syncer != self._syncers[0]:
             await self._standby_needed.wait()
@@ -283,21 +307,23 @@ class Cluster:
         """
         state = progress.state
         if state.closing and state.closed is None:
-            missing = {id_ for id_ in self._starting_learners() if not progress.has_finished(id_)}
-            read_to = state.inboxes.get(self._config.here.region, ("", 0))
             with suppress(TimeoutError):
-                async with (
-                    asyncio.timeout(LEARNERS_JOIN_SECONDS_MAX),
-                    aclosing(inbox.follow(0)) as messages,
-                ):
-                    async for message in messages:
-                        source = message.source
-                        is_new = source.life != read_to[0] or source.sequence > read_to[1]
-                        if is_new and message.kind == "learner_joined":
-                            missing.discard(message.sender)
-                        if not missing:
-                            break
+                async with asyncio.timeout(LEARNERS_JOIN_SECONDS_MAX):
+                    await self._wait_for_joins(inbox, progress)
         self._learners_joined.set()
+
+    async def _wait_for_joins(self, inbox: Inbox, progress: RunProgress) -> None:
+        """Waits until the inbox has a join of each unfinished learner that no syncer has read."""
+        missing = {id_ for id_ in self._starting_learners() if not progress.has_finished(id_)}
+        read_life, read_sequence = progress.state.inboxes.get(self._config.here.region, ("", 0))
+        async with aclosing(inbox.follow(0)) as messages:
+            async for message in messages:
+                source = message.source
+                is_unread = source.life != read_life or source.sequence > read_sequence
+                if is_unread and message.kind == "learner_joined":
+                    missing.discard(message.sender)
+                if not missing:
+                    return
 
     def _apply(self, progress: RunProgress, envelope: Envelope, now: float) -> str | None:
         if isinstance(envelope.event, RoundOpened | RunClosing):
@@ -310,12 +336,14 @@ class Cluster:
             self._standby_needed.set()
 
     async def _follow_tape(self, backends: Backends, progress: RunProgress) -> None:
+        """Applies each new event to `progress`, and shows what is worth a line."""
         loop = asyncio.get_running_loop()
         thinning = ThinningNotice(progress.state)
         async with aclosing(backends.tape.follow(progress.state.position)) as envelopes:
             async for envelope in envelopes:
                 self._last_event_seconds = loop.time()
-                if (text := self._apply(progress, envelope, loop.time())) is not None:
+                text = self._apply(progress, envelope, loop.time())
+                if text is not None:
                     self._machine.display.event(envelope.event, text, progress)
                 if notice := thinning.at(progress.state):
                     self._machine.display.note(f"WARNING: {notice}")
@@ -333,7 +361,8 @@ class Cluster:
     async def _wait_until_finished(self, progress: RunProgress, may_lag: bool) -> None:
         """Update the display until the run is over. Raises TransientError when it cannot go on."""
         assert self._copies is not None and self._snapshot is not None
-        loop, folder = asyncio.get_running_loop(), self._machine.folder
+        loop = asyncio.get_running_loop()
+        folder = self._machine.folder
         self._last_event_seconds = loop.time()
         while not self._workload.is_finished(progress):
             if self._nats is not None and not self._nats.is_running():
@@ -364,9 +393,10 @@ class Cluster:
 
     def _starting_learners(self) -> list[str]:
         is_held = self._machine.supervisor.is_held
-        return [each.id for each in self._workload.learners if not is_held(each.name)]
+        return [spec.id for spec in self._workload.learners if not is_held(spec.name)]
 
     def _expected_learners(self) -> list[str]:
+        """The ids of the learners that start here, and of those that are invited."""
         ids = self._starting_learners()
         with suppress(OSError, Failure):  # `invite` may be writing a key
             keys = AccessFolder(self._machine.folder).guests() if self._machine.size.listen else ()
@@ -379,16 +409,18 @@ class Cluster:
         While the run is closing, syncers stop first, or they would close it without the learners.
         Mergers stop after the syncers, because a leader waits for their answers.
         """
-        progress, supervisor = self.progress, self._machine.supervisor
+        progress = self.progress
+        supervisor = self._machine.supervisor
         syncers = [process.name for process in self._syncers]
         if progress and progress.state.closing and progress.state.closed is None:
             await supervisor.stop(syncers)
-        is_open = not progress.state.closing if progress else self._is_new_folder
+        is_open = (not progress.state.closing) if progress else self._is_new_folder
         async with recording_leaves(self._nats, self._syncers[0] if is_open else None, supervisor):
             await self._workload.stop(progress)
         await supervisor.stop(syncers)
         await supervisor.stop([process.name for process in self._mergers])
-        if self._copies is None and self._is_new_folder and stop_signal() is not None:
+        may_have_unseen_run = self._copies is None and self._is_new_folder
+        if may_have_unseen_run and stop_signal() is not None:
             await self._open_if_created(backends)
             progress = self.progress
         if self._copies is not None:
@@ -403,7 +435,10 @@ class Cluster:
             self._snapshot.save(progress.folded)
 
     async def _open_if_created(self, backends: Backends) -> None:
-        """A script may have created the run, and trained, since the launcher last looked."""
+        """Opens the run and starts the copies of its tape, if it exists.
+
+        A script may have created the run, and trained, since the launcher last looked.
+        """
         if self._nats is not None and not self._nats.is_running():
             return
         with suppress(Failure, TimeoutError):

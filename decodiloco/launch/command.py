@@ -16,7 +16,10 @@ UP_FLAGS = ("--json", "--page", "--no-page", "--main-output")  # they take no va
 
 
 def named_files(command: Sequence[str]) -> list[str]:
-    """Absolute paths, also from `--option=FILE`, since a script may change its folder."""
+    """The files of code and configs that a command names, also as `--option=FILE`.
+
+    The paths are absolute, since a script may change its folder.
+    """
     found = []
     for word in command:
         path = word.rpartition("=")[2]
@@ -27,15 +30,24 @@ def named_files(command: Sequence[str]) -> list[str]:
 
 
 def up_advice(argv: Sequence[str], folder: Path, run: str, command: Sequence[str]) -> str:
-    """For a script that is not the one of the run in `folder`. `argv` is that of `up`."""
-    given = argv[argv.index("up") + 1 : -len(command) - 1] if "up" in argv else ()
-    new = free_name_beside(folder, run)
-    anew = [*_without_folder(given, folder), "--dir", str(new), "--set", f"name={new.name}"]
+    """How to continue or start anew, for a script that is not the one of the run in `folder`.
+
+    `argv` is that of `up`.
+    """
+    options = argv[argv.index("up") + 1 : -len(command) - 1] if "up" in argv else ()
+    new_folder = free_name_beside(folder, run)
+    new_options = [
+        *_without_folder(options, folder),
+        "--dir",
+        str(new_folder),
+        "--set",
+        f"name={new_folder.name}",
+    ]
     script = shlex.join(command)
-    same = shlex.join([*given, "--", *command])
+    same_arguments = shlex.join([*options, "--", *command])
     return (
-        f"If that is intended, let it run; `decodiloco up {same}` continues it. To start anew: "
-        f"`decodiloco up {shlex.join(anew)} -- {script}`"
+        f"If that is intended, let it run; `decodiloco up {same_arguments}` continues it. "
+        f"To start anew: `decodiloco up {shlex.join(new_options)} -- {script}`"
     )
 
 
@@ -49,14 +61,15 @@ def learner_advice(command: Sequence[str]) -> str:
 
 def _without_folder(options: Sequence[str], folder: Path) -> list[str]:
     """Drops what belongs to the old run: its folder, its run.toml, and --restore."""
-    own = folder, folder / "run.toml"
+    run_paths = folder, folder / "run.toml"
     kept: list[str] = []
     for word in options:
         previous = kept[-1] if kept else ""
-        names_run = Path(word.removeprefix("--dir=").removeprefix("--config=")) in own
+        names_run = Path(word.removeprefix("--dir=").removeprefix("--config=")) in run_paths
         is_value = previous.startswith("--") and "=" not in previous and previous not in UP_FLAGS
+        is_dropped = names_run or word == "--restore"
         if names_run and previous in ("--dir", "--config"):
             kept.pop()
-        elif is_value or not (names_run or word == "--restore"):
+        elif is_value or not is_dropped:  # the value of another option always stays
             kept.append(word)
     return kept

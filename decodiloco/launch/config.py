@@ -43,11 +43,15 @@ def local_config(
 
 
 def hosted_config(config: Config, folder: Path) -> Config:
-    """For a run that takes other machines: its server and keys are always the folder's own."""
+    """The config for a run that takes other machines, with the folder's own server and keys.
+
+    Raises UsageError if it names another server or other keys.
+    """
     here = config.here
     nats = here.nats if "nats" in here.model_fields_set else EMBEDDED_NATS_URL
     is_own_key = here.nats_key is None or Path(here.nats_key).name == "operator.nk"
-    if urlsplit(nats).hostname not in LOOPBACK_HOSTS or here.nats_ca or not is_own_key:
+    is_own_server = urlsplit(nats).hostname in LOOPBACK_HOSTS and not here.nats_ca
+    if not (is_own_server and is_own_key):
         raise UsageError(
             f"--listen starts its own secured NATS server in {folder}; remove here.nats, "
             "here.nats_key and here.nats_ca, or give keys to your server with `decodiloco keys`"
@@ -69,7 +73,8 @@ def with_learners(config: Config, learners: int, is_script: bool = False) -> Con
     """
     run = config.run
     is_wanted = is_script or "auto" in (run.outer.lr, run.outer.momentum)
-    if not is_wanted or {"learners_min", "learners_expected"} & run.model_fields_set:
+    is_given = bool({"learners_min", "learners_expected"} & run.model_fields_set)
+    if is_given or not is_wanted:
         return config
     run = run.model_copy(update={"learners_expected": learners})
     return config.model_copy(update={"run": run})
@@ -87,8 +92,10 @@ def explicit_settings(config: Config) -> dict[str, Any]:
 
 
 def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
+    """The TOML lines of the table at `path`: its heading, its values, and then its tables."""
     plain = {key: value for key, value in table.items() if not isinstance(value, Mapping)}
-    if path and (plain or path[-1] == "lora"):  # that table counts even if it is empty
+    needs_heading = bool(plain) or path[-1:] == ("lora",)  # that table counts even if it is empty
+    if path and needs_heading:
         yield f"\n[{'.'.join(path)}]"
     for key, value in plain.items():
         yield f"{key} = {toml_literal(value)}"

@@ -12,8 +12,9 @@ from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import flatten
 from decodiloco.connect.backends import check_backends
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
+from decodiloco.launch.embedded_server import is_reachable
 from decodiloco.launch.faults.schedule import ANY_LEARNER, LEADER, Fault, parse_kills
-from decodiloco.launch.folder import existing_config, is_reachable, lock_folder
+from decodiloco.launch.folder import existing_config, lock_folder
 from decodiloco.launch.plan import ClusterSize, learner_ids, syncer_ids
 from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.up import run_cluster
@@ -56,7 +57,10 @@ def demo(
 
 
 def plan_kills(options: Sequence[str], merges: int, ids: Sequence[str]) -> tuple[Fault, ...]:
-    """By default a learner after a quarter of the merges, and the leading syncer after a half."""
+    """The kills of `--kill`, or the default ones.
+
+    Those are a learner after a quarter of the merges, and the leading syncer after a half.
+    """
     if options:
         return parse_kills(options, merges, ids)
     of_learner = Fault("kill", ANY_LEARNER, max(1, merges // 4))
@@ -65,7 +69,7 @@ def plan_kills(options: Sequence[str], merges: int, ids: Sequence[str]) -> tuple
 
 
 def demo_config(options: DemoOptions) -> Config:
-    """The config for these options."""
+    """The demo's settings with the user's options and overrides."""
     here = {
         "nats": options.nats or EMBEDDED_NATS_URL,
         "store": options.store or folder_store(options.folder),

@@ -27,7 +27,9 @@ class DozingSelector(selectors.DefaultSelector):
         return asyncio.SelectorEventLoop(self)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if not self.may_doze or (timeout is not None and timeout <= DOZE_AFTER_SECONDS):
+        """Waits for ready sockets. If none is ready soon, sleeps for one poll interval instead."""
+        is_timer_near = timeout is not None and timeout <= DOZE_AFTER_SECONDS
+        if not self.may_doze or is_timer_near:
             return super().select(timeout)
         if ready := super().select(DOZE_AFTER_SECONDS):  # as the reply to a request
             return ready

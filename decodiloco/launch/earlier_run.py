@@ -1,25 +1,16 @@
-"""The run that a folder already holds, as its store shows it; replaces one that never trained.
-
-`decodiloco up -- COMMAND` needs no file, so the earlier runs also decide its name and folder.
-"""
+"""The run that a folder already holds, as its store shows it; replaces one that never trained."""
 
 from __future__ import annotations
 
-import re
-import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.config.loading import read_tables
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
-from decodiloco.gateway.access import FOLDER as ACCESS_FOLDER
 from decodiloco.launch.folder import check_same_run, existing_config, holds_tape, is_run_folder
 from decodiloco.launch.supervisor import stop_leftover_processes
-from decodiloco.process.script_command import COMMAND_FILE, command_suffix
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
@@ -27,7 +18,7 @@ from decodiloco.store.keys import BLOB_KINDS, prefixes_of
 from decodiloco.store.run.stored_opening import find_opening
 from streams.errors import Failure, TransientError, UsageError, os_errors_as
 
-FIRST_KEYS = 16
+FIRST_KEYS = 16  # of the stored versions, which are listed before all of them
 
 
 def stored_settings(config: Config, limit_seconds: float | None = None) -> RunConfig | None:
@@ -80,7 +71,8 @@ def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None
     """Move a replaceable run's tape and logs to a new subfolder, and delete its blobs."""
     if stop_leftover_processes(folder) and not is_replaceable(folder, config):
         raise UsageError(f"folder {folder}: its run has just merged; choose another with --dir")
-    kept = next(path for n in count(1) if not (path := folder / f"untrained-{n}").exists())
+    candidates = (folder / f"untrained-{number}" for number in count(1))
+    kept = next(path for path in candidates if not path.exists())
     if holds_tape(folder):
         _delete_blobs(config)
     with os_errors_as(TransientError, f"folder {kept}", "choose another with --dir"):
@@ -92,7 +84,7 @@ def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None
 
 
 def _is_of_another_folder(store: BlobStore, folder: Path) -> bool:
-    """The run.toml of a copied run folder still names the store of the original."""
+    """Whether this is the store of another run folder, as a copied run.toml still names it."""
     if not isinstance(store, LocalStore) or store.folder.name != "store":
         return False
     owner = store.folder.parent
@@ -100,7 +92,7 @@ def _is_of_another_folder(store: BlobStore, folder: Path) -> bool:
 
 
 def _delete_blobs(config: Config) -> None:
-    """Version 0 goes last, so that the run is still replaceable after an interruption."""
+    """Deletes the run's blobs; version 0 last, so that an interruption leaves it replaceable."""
     with _open(config) as store:
         for kind in sorted(BLOB_KINDS, key=lambda kind: kind == "global"):
             for key in store.keys(prefixes_of(config.run.name)[kind]):
@@ -109,56 +101,3 @@ def _delete_blobs(config: Config) -> None:
 
 def _open(config: Config, limit_seconds: float | None = None) -> closing[BlobStore]:
     return closing(open_store(config.here.store, config.here.store_endpoint, limit_seconds))
-
-
-def script_tables(
-    command: Sequence[str], folder: Path | None, in_use: Sequence[Path] = ()
-) -> dict[str, Any]:
-    """A run is named after its folder, or else after its script: train, train-2 and so on.
-
-    The same command continues an unfinished run. After a finished one it trains anew, as the
-    script alone would, and so it does if that run's folder is `in_use` by another launcher.
-    """
-    if folder is not None:
-        existing = existing_config(folder)
-        if existing and existing.here.fork_of:  # no script can give a fork's settings again
-            return read_tables(folder / "run.toml")
-        return {"run": {"name": existing.run.name if existing else _as_name(folder.resolve().name)}}
-    scripts = (Path(word).stem for word in command if word.endswith((".py", ".sh")))
-    stem = _as_name(next(scripts, ""))
-    taken = sorted(Path("runs").glob(f"{stem}*/{COMMAND_FILE}"), key=lambda x: -x.stat().st_mtime)
-    for each in (path.parent for path in taken if path.parent not in in_use):
-        if re.fullmatch(rf"{stem}(-\d+)?", each.name) and is_continued(each, command):
-            return {"run": {"name": each.name}}
-    names = (f"{stem}-{number}" if number > 1 else stem for number in count(1))
-    unused = (name for name in names if Path("runs", name) not in in_use)
-    return {"run": {"name": next(name for name in unused if _is_free(Path("runs", name)))}}
-
-
-def is_continued(folder: Path, command: Sequence[str]) -> bool:
-    """Whether the folder has an unfinished run of this command."""
-    is_finished = (folder / "summary.json").exists()
-    return command_suffix(folder) == f" -- {command_text(command)}" and not is_finished
-
-
-def _is_free(folder: Path) -> bool:
-    """Also if a script has failed there before its first merge."""
-    if not folder.exists():
-        return True
-    if [*folder.glob("*")] == [folder / ACCESS_FOLDER]:  # the backup of a lost host's keys
-        return True
-    if command_suffix(folder) and not any(
-        (folder / each).exists() for each in ("processes.json", "summary.json")
-    ):
-        with suppress(Failure):
-            existing = existing_config(folder)
-            return existing is None or is_replaceable(folder, existing)
-    return False
-
-
-def command_text(command: Sequence[str]) -> str:
-    return shlex.join(command).encode(errors="replace").decode()
-
-
-def _as_name(text: str) -> str:
-    return re.sub(r"[^a-z0-9]+", "-", text.lower())[:40].strip("-") or "script"

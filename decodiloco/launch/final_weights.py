@@ -14,7 +14,10 @@ from decodiloco.process.launch import WEIGHTS_MARK
 
 
 def weights_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
-    """Keys of the summary. `done` has, by learner, the stages of each script that ended well."""
+    """The summary's values about whether the scripts ended with the same weights.
+
+    `done` has, by learner, the stages of each script that ended well.
+    """
     # The digests of all ranks. A script that has kept the final weights has none.
     weights = {
         id_: frozenset(word for word in stages if word.startswith(WEIGHTS_MARK))

@@ -1,17 +1,15 @@
-"""A run folder: its lock, run.toml, summary and embedded NATS server."""
+"""A run folder: its lock, its run.toml and its summary."""
 
 from __future__ import annotations
 
 import json
 import os
-import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from shlex import quote
 from typing import Any
-from urllib.parse import urlsplit
 
 from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.loading import moved_from, read_tables
@@ -22,21 +20,17 @@ from decodiloco.config.table import setting_name
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.launch.config import (
-    LOOPBACK_HOSTS,
     to_toml,
     toml_literal,
 )
 from decodiloco.process.script_command import command_suffix
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, STORED_TEXT_KEYS
-from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.atomic_file import write_atomically
 from streams.errors import TransientError, UsageError, os_errors_as
 from streams.file_lock import try_lock
 from streams.json_text import to_json
-from streams.nats.server import NatsServer, stop_orphan
 
-PORT_CHECK_SECONDS = 1.0  # for a local port to answer; then: the port counts as free
 TEXT_ID_FILE = "text.digest"
 OPTIONS_FILE = "options.txt"  # `--ranks` and `--bind` of the last start, for advice
 SUMMARY_KEYS = {  # every release has written these
@@ -63,12 +57,17 @@ def is_run_folder(folder: Path) -> bool:
 
 
 def was_locked_by_up(folder: Path) -> bool:
-    """A weaker trace: `restore --local` leaves a lock and logs beside a user's own file too."""
+    """Whether the folder has the lock file of `up`, with its logs or a run.toml that it wrote.
+
+    This proves less than `is_run_folder`: `restore --local` leaves a lock and logs beside a user's
+    own file too.
+    """
     try:
-        return (folder / "lock").is_file() and (
-            (folder / "logs").is_dir()
-            or (folder / "run.toml").read_bytes().startswith(TOML_HEADER.encode())
-        )
+        if not (folder / "lock").is_file():
+            return False
+        if (folder / "logs").is_dir():
+            return True
+        return (folder / "run.toml").read_bytes().startswith(TOML_HEADER.encode())
     except OSError:
         return False
 
@@ -105,38 +104,6 @@ def lock_folder(
         yield
 
 
-@contextmanager
-def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[str]:
-    """If `wanted`, run the folder's embedded NATS server at `nats_url`. Yields the address to use.
-
-    Raises UsageError if the folder is locked, or the address is in use or not local.
-    """
-    if not wanted:
-        yield nats_url
-        return
-    if not needs_embedded_server(nats_url):
-        raise UsageError(f"{nats_url} is in use or is not a local address: omit --local")
-    with lock_folder(folder):
-        server = start_server(folder, urlsplit(nats_url).port or None)
-        try:
-            yield server.url
-        finally:
-            server.stop()
-
-
-def start_server(folder: Path, port: int | None) -> NatsServer:
-    """Start the folder's server; with accounts, once the run has taken other machines."""
-    access, streams = AccessFolder(folder), folder / "nats/store/jetstream"
-    if access.exists() and (streams / "$G").is_dir():  # the account of a server without any
-        stop_orphan(folder.resolve() / "nats")
-        own = streams / read_key(str(access.operator_key)).identity.run
-        if not own.exists():
-            (streams / "$G").rename(own)
-    # With more threads, Go spends as long on waking them as on one run's few messages.
-    environment = {"GOMAXPROCS": "1", **os.environ}
-    return NatsServer.start(folder / "nats", port, access.nats_config(), environment)
-
-
 def existing_config(folder: Path) -> Config | None:
     """The config in the folder's run.toml, if there is one."""
     path = folder / "run.toml"
@@ -152,7 +119,8 @@ def repeated_options(folder: Path) -> str:
 def free_name_beside(folder: Path, run: str) -> Path:
     """A folder for a fork of this run."""
     beside = (folder.resolve() if folder.name in ("", "..") else folder).parent
-    return next(path for n in count(2) if not (path := beside / f"{run[:24]}-{n}").exists())
+    candidates = (beside / f"{run[:24]}-{number}" for number in count(2))
+    return next(path for path in candidates if not path.exists())
 
 
 def original_of(folder: Path) -> Path | None:
@@ -166,12 +134,16 @@ def check_own_store(folder: Path) -> None:
     original = original_of(folder)
     if original is None:
         return
-    ours, theirs = existing_config(folder), existing_config(original)
-    if ours is None or theirs is None or ours.run.name != theirs.run.name:
+    ours = existing_config(folder)
+    theirs = existing_config(original)
+    if ours is None or theirs is None:
         return
+    if ours.run.name != theirs.run.name:
+        return
+    has_same_server = ours.here.nats == theirs.here.nats != EMBEDDED_NATS_URL
     if ours.here.store == theirs.here.store:
         shared = ours.here.store
-    elif ours.here.nats == theirs.here.nats != EMBEDDED_NATS_URL and not holds_tape(folder):
+    elif has_same_server and not holds_tape(folder):
         shared = redacted_address(ours.here.nats)
     else:
         return
@@ -198,11 +170,11 @@ def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = N
             f"folder {folder} holds run {existing.run.name} with other settings:\n"
             + "\n".join(f"  {line}" for line in differences)
             + f"\nuse the same settings to {use}, or choose another folder with --dir"
-            + (_way_on(folder, existing.run, requested.run) if opened else "")
+            + (_continuation_advice(folder, existing.run, requested.run) if opened else "")
         )
 
 
-def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
+def _continuation_advice(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
     """The commands that train on with the requested settings; none for another model or name."""
     values = differing_values(requested, opened)
     if not values or any(key.startswith((*MODEL_KEYS, "name")) for key in values):
@@ -212,18 +184,21 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
             "\na fork cannot change the data of a run with model.from: export the model, and use "
             "that folder as model.from of a new run, which needs new invitations"
         )
-    place, words = quote(str(folder)), []
+    quoted_folder = quote(str(folder))
+    settings = []
     for key, value in values.items():
         text = "none" if value is None else toml_literal(value)
-        words.append(quote(f"{setting_name(f'run.{key}').removeprefix('run.')}={text}"))
+        settings.append(quote(f"{setting_name(f'run.{key}').removeprefix('run.')}={text}"))
     if existing_summary(folder) is None and values.keys() <= {*CHANGEABLE_KEYS}:
-        return f"\nto change it while it runs:\n  decodiloco set {place} {' '.join(words)}"
-    new = free_name_beside(folder, opened.name)
+        return (
+            f"\nto change it while it runs:\n  decodiloco set {quoted_folder} {' '.join(settings)}"
+        )
+    new_folder = free_name_beside(folder, opened.name)
     address = AccessFolder(folder).address
     return (
         "\nto continue with the requested settings (give `up` your --learners):\n  decodiloco fork "
-        f"{place} --name {new.name} --set {' --set '.join(words)}\n  decodiloco up "
-        f"{quote(str(new))}"
+        f"{quoted_folder} --name {new_folder.name} --set {' --set '.join(settings)}\n"
+        f"  decodiloco up {quote(str(new_folder))}"
         + (f" --listen {quote(address)}" if address else "")
         + repeated_options(folder)
     )
@@ -271,43 +246,9 @@ def folder_bytes(folder: Path) -> int:
     return size
 
 
-def is_reachable(nats_url: str) -> bool:
-    """Whether anything listens at a server's address, or at one of several."""
-    for parts in map(urlsplit, nats_url.split(",")):
-        address = parts.hostname or "", 4222 if parts.port is None else parts.port
-        with suppress(OSError), socket.create_connection(address, PORT_CHECK_SECONDS):
-            return True
-    return False
-
-
-def needs_embedded_server(nats_url: str) -> bool:
-    """Whether the address is local and no server listens there."""
-    return urlsplit(nats_url).hostname in LOOPBACK_HOSTS and not is_reachable(nats_url)
-
-
 def holds_tape(folder: Path) -> bool:
     """Whether the folder's embedded server has streams."""
     return any(folder.glob("nats/store/jetstream/*/streams/*/meta.inf"))
-
-
-def embedded_port(folder: Path, nats_url: str) -> int | None:
-    """The port for the folder's embedded server, 0 for any; None to use the server at `nats_url`.
-
-    A folder that holds its tape never uses another server: it takes a free port if its own is in
-    use, and raises UsageError for an address on another machine.
-    """
-    if needs_embedded_server(nats_url):
-        return urlsplit(nats_url).port or 0
-    if not holds_tape(folder):
-        return None
-    if urlsplit(nats_url).hostname not in LOOPBACK_HOSTS:
-        raise UsageError(
-            f"folder {folder} holds the tape of its run, but here.nats is "
-            f"{redacted_address(nats_url)}; use nats://127.0.0.1:0 to continue from the folder. If "
-            f"you have restored the run on that server, move {folder}/nats away"
-        )
-    (folder / "nats" / "port").unlink(missing_ok=True)
-    return 0
 
 
 def write_file(path: Path, text: str) -> None:

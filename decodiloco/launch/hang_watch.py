@@ -19,19 +19,22 @@ from decodiloco.health.problems import format_age
 
 @dataclass(slots=True)
 class HangPolicy:
-    """What the scripts of one launcher are judged by."""
+    """Sets the time limits for the scripts of one launcher, from what it has seen of them."""
 
     hang_seconds: float = HANG_SECONDS
     has_run_ended: bool = False
     longest_start_seconds: float = 0.0  # until `join`, of any script here; 0 if none has got there
 
     def end_run(self, seconds_max: float) -> None:
-        """After its end, the run waits only `seconds_max` for a learner."""
+        """Shortens the limit: after its end, the run waits only `seconds_max` for a learner."""
         self.has_run_ended = True
         self.hang_seconds = min(self.hang_seconds, seconds_max)
 
     def start_limits(self) -> HangLimits | None:
-        """None for the first script of an open run, which may prepare its data for hours."""
+        """How long a script may take until its `join`, judged by the slowest start so far.
+
+        None for the first script of an open run, which may prepare its data for hours.
+        """
         has_example = self.longest_start_seconds > 0
         if not (has_example or self.has_run_ended):
             return None
@@ -57,7 +60,11 @@ class ScriptPauses:
         self._verdict: Verdict = ""  # the last one on that pause
 
     def look(self, stages: Counter[str], touched: int, elapsed_seconds: float) -> Finding | None:
-        """Returns each verdict on a pause once. Leave out time in which the script was paused."""
+        """Adds the elapsed time to the present pause, and returns a new verdict on it, if any.
+
+        `touched` is the stage file's time of modification. Leave out time in which the script was
+        stopped.
+        """
         self._seconds += counted_seconds(elapsed_seconds)
         if touched != self._touched:
             self._end_pause(touched)
@@ -77,7 +84,7 @@ class ScriptPauses:
         return Finding(verdict, f"may hang: {what}; {limits.outlook}")
 
     def _end_pause(self, touched: int) -> None:
-        """A script's first mark, in `join`, creates the stage file."""
+        """Starts a new pause. The first one ends in `join`, which creates the stage file."""
         if self._is_starting:
             policy = self._policy
             policy.longest_start_seconds = max(policy.longest_start_seconds, self._seconds)
@@ -87,9 +94,13 @@ class ScriptPauses:
         self._verdict = ""
 
     def _limits(self, stages: Counter[str]) -> HangLimits | None:
-        """None within `join`, whose waits have their own limits, and in a script's last lines."""
+        """The limits for the present pause.
+
+        None within `join`, whose waits have their own limits, and in a script's last lines.
+        """
         if self._is_starting:
             return self._policy.start_limits()
-        if stages["watched"] and not (stages["unwatched"] or stages["finished"]):
+        is_watch_over = stages["unwatched"] or stages["finished"]
+        if stages["watched"] and not is_watch_over:
             return hang_limits(self._policy.hang_seconds, 0.0, may_be_work=True)
         return None

@@ -58,7 +58,8 @@ def invite(
     """
     check_guest_name(name)
     config, access = (planned, AccessFolder(folder)) if planned else _open(folder)
-    run, here = config.run, config.here
+    run = config.run
+    here = config.here
     regions = run.regions if is_viewer else (here.region,)
     identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
     if (folder / "summary.json").exists():
@@ -69,14 +70,7 @@ def invite(
         )
     store = _store_fields(config, access, store_profile)
     _check_output(path, identity)
-    with access.changing():
-        guests = access.guests()
-        key = next((each for each in guests if each.identity.id == name), None)
-        if key is not None and key.identity.role != identity.role:
-            raise UsageError(f"{key.identity} is already invited; revoke it, or use another name")
-        if key is None and len(guests) >= GUESTS_MAX:
-            raise UsageError(f"run {run.name} has {GUESTS_MAX} invitations; revoke some")
-        is_known, key = key is not None, key or make_key(access.path, identity)
+    key, is_known = _find_or_make_key(access, identity)
     invitation = Invitation(
         run=run.name,
         regions=run.regions,
@@ -113,8 +107,25 @@ def invite(
         yield "if the run will train a script, copy that too, and add `-- COMMAND`"
 
 
+def _find_or_make_key(access: AccessFolder, identity: Identity) -> tuple[Key, bool]:
+    """The guest's key, and whether it had that already. Raises UsageError."""
+    with access.changing():
+        guests = access.guests()
+        for key in guests:
+            if key.identity.id != identity.id:
+                continue
+            if key.identity.role != identity.role:
+                raise UsageError(
+                    f"{key.identity} is already invited; revoke it, or use another name"
+                )
+            return key, True
+        if len(guests) >= GUESTS_MAX:
+            raise UsageError(f"run {identity.run} has {GUESTS_MAX} invitations; revoke some")
+        return make_key(access.path, identity), False
+
+
 def check_guest_name(name: str) -> None:
-    """Raises UsageError."""
+    """Raises UsageError for a name that is invalid, or that a process of `up` may have."""
     check_name(name, "id")
     if _LOCAL_IDS.fullmatch(name):
         raise UsageError(f"{name!r} is reserved for the processes of `up`; choose a name like home")
@@ -145,8 +156,8 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
         path = access.revoke(guests[name]) if name in guests else earlier[0]
     asyncio.run(_apply(folder, config, str(path), is_valid=False))
     yield f"the invitation of {name} to run {config.run.name} is revoked; merged work stays"
-    admits = (at for at, keys in _relatives(folder).items() if name in keys)
-    if others := ", ".join(map(str, admits)):
+    still_inviting = (other for other, ids in _relatives(folder).items() if name in ids)
+    if others := ", ".join(map(str, still_inviting)):
         yield f"WARNING: {name} is still invited to a fork or parent; revoke it there too: {others}"
     if not config.here.store.startswith("file://"):
         yield (f"its keys for {config.here.store} still work: revoke them at the provider")
@@ -166,7 +177,8 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
 
     A new account gets JetStream only with a second reload.
     """
-    clock, url = asyncio.get_running_loop().time, config.here.nats.partition("?")[0]
+    clock = asyncio.get_running_loop().time
+    url = config.here.nats.partition("?")[0]
     deadline_seconds = clock() + RELOAD_SECONDS_MAX
     while reload_server(folder / "nats"):
         await asyncio.sleep(RELOAD_POLL_SECONDS)
@@ -190,7 +202,9 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
 
 
 def _open(folder: Path) -> tuple[Config, AccessFolder]:
-    config, access = existing_config(folder), AccessFolder(folder)
+    """The folder's config and keys. Raises UsageError unless its run takes other machines."""
+    config = existing_config(folder)
+    access = AccessFolder(folder)
     if config is None or not access.exists():
         raise UsageError(
             f"{folder} holds no run that accepts other machines; start or restart it with "
@@ -201,7 +215,8 @@ def _open(folder: Path) -> tuple[Config, AccessFolder]:
 
 def _relatives(folder: Path) -> dict[Path, list[str]]:
     """The folders beside this one that have its certificate, as forks do, and their guests."""
-    own, found = AccessFolder(folder), {}
+    own = AccessFolder(folder)
+    found: dict[Path, list[str]] = {}
     for path in sorted(own.path.parent.parent.glob(f"*/{FOLDER}")):
         with suppress(OSError, ValueError, Failure):  # it may be another user's
             other = AccessFolder(path.parent)
@@ -211,6 +226,7 @@ def _relatives(folder: Path) -> dict[Path, list[str]]:
 
 
 def _gateway_store(access: AccessFolder, key: Key) -> dict[str, str]:
+    """An invitation's store fields for a store in a folder, which the gateway serves as S3."""
     from decodiloco.gateway.s3 import BUCKET
 
     return {
@@ -222,7 +238,10 @@ def _gateway_store(access: AccessFolder, key: Key) -> dict[str, str]:
 
 
 def _store_fields(config: Config, access: AccessFolder, profile: str | None) -> dict[str, str]:
-    """Those of the user's bucket, never with this machine's own keys; none for a folder."""
+    """An invitation's store fields for the user's bucket; empty for a store in a folder.
+
+    It has keys only from the AWS `profile`, never this machine's own.
+    """
     here = config.here
     if profile is not None and not here.store.startswith("s3://"):
         raise UsageError("--store-profile is for a run whose here.store is an S3 bucket; omit it")
@@ -235,14 +254,17 @@ def _store_fields(config: Config, access: AccessFolder, profile: str | None) -> 
     from botocore.session import Session
 
     found = Session().full_config["profiles"].get(profile, {})
-    key, secret = found.get("aws_access_key_id"), found.get("aws_secret_access_key")
-    if not key or not secret or "aws_session_token" in found:
+    key = found.get("aws_access_key_id")
+    secret = found.get("aws_secret_access_key")
+    is_temporary = "aws_session_token" in found
+    if is_temporary or not (key and secret):
         raise UsageError(f"--store-profile {profile}: ~/.aws has no such profile with fixed keys")
     fields["store_endpoint"] = endpoint or configured_endpoint(here.store, profile)
     return {**fields, "store_key": key, "store_secret": secret}
 
 
 def _describe_endpoint(invitation: Invitation) -> Iterator[str]:
+    """Lines that name the invitation's S3 endpoint, and warn if only this machine reaches it."""
     endpoint = invitation.store_endpoint
     yield f"it names the store {invitation.store} at {endpoint or 'AWS'}"
     if is_loopback(urlsplit(endpoint).hostname or ""):
@@ -253,24 +275,30 @@ def _describe_endpoint(invitation: Invitation) -> Iterator[str]:
 
 
 def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[str]:
+    """Lines for an invitation without keys for the store. For S3, also writes a policy file."""
     yield f"it has no keys for {config.here.store}: the other machine needs credentials of its own"
     if config.here.store.startswith("s3://"):
         from decodiloco.store.backends.s3_address import parse_s3_url
 
-        policy, file = policy_of(identity, *parse_s3_url(config.here.store)), f"{path}.policy.json"
+        policy = policy_of(identity, *parse_s3_url(config.here.store))
+        file = f"{path}.policy.json"
         _write(Path(file), json.dumps(policy, indent=1))
         yield (f"{file} lists their permissions; --store-profile adds the keys to the invitation")
 
 
 def _check_output(path: Path, identity: Identity) -> None:
-    """Only an invitation of the same name is replaced, or a damaged one."""
+    """Raises UsageError unless the invitation may be written to `path`.
+
+    Only an invitation of the same name is replaced, or a damaged one.
+    """
     if path.name in ("", "-") or not os.access(path.parent, os.W_OK):
         raise UsageError(f"cannot write {path}; name a file in a writable folder with -o")
     try:
         found = read_invitation(path)
     except UsageError:
         return
-    if path.exists() and (found is None or found.id != identity.id):
+    is_own = found is not None and found.id == identity.id
+    if path.exists() and not is_own:
         raise UsageError(f"{path} exists and is not {identity.id}'s invitation; use another -o")
 
 

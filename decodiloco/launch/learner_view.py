@@ -42,7 +42,7 @@ class LearnerView:
         path.unlink(missing_ok=True)  # that of an earlier start
 
     async def follow(self) -> None:
-        """Until cancelled."""
+        """Keeps showing the learner's progress, until cancelled."""
         while True:
             self.look()
             await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
@@ -53,11 +53,12 @@ class LearnerView:
         self._show_progress()
 
     def show_summary(self) -> None:
-        """Call it when the script has ended well."""
+        """Prints what the learner has done. Call it when the script has ended well."""
         if self._report is not None:
             self._display.print("\n" + "\n".join(_summary_lines(self._learner, self._report)))
 
     def _show_news(self) -> None:
+        """Reads the learner's report, and shows its new events and a new part of the batch."""
         report = LearnerReport.read(self._path)
         if report is None or report == self._report:
             return
@@ -73,7 +74,10 @@ class LearnerView:
             self._display.note(f"learner {self._learner} takes {report.part}")
 
     def _show_event(self, event: Event, report: LearnerReport) -> None:
-        """The script prints its own validations, and the progress line has the run's newest."""
+        """Shows an event. Of an evaluation it only explains, once, why the result may lag.
+
+        The script prints its own validations, and the progress line has the run's newest.
+        """
         if not isinstance(event, EvaluationReported):
             text = event_text(event)
         elif report.digest or self._has_explained_lag:
@@ -85,6 +89,7 @@ class LearnerView:
             self._display.note(text)
 
     def _show_progress(self) -> None:
+        """Measures the run's speed, and prints a status line if one is due."""
         report = self._report
         if report is None:
             return
@@ -109,6 +114,7 @@ def _status_line(learner: str, report: LearnerReport, state: str, left: float | 
 
 
 def _summary_lines(learner: str, report: LearnerReport) -> list[str]:
+    """How the run ended for this learner, what it trained, and the last validation."""
     if report.digest:
         lines = [f"run {report.run} has finished after {report.merges} merges"]
     else:
@@ -123,7 +129,8 @@ def _summary_lines(learner: str, report: LearnerReport) -> list[str]:
     else:
         lines.append(f"learner {learner} trained no step")
     if report.loss is not None:
-        name, value = ("score", -report.loss) if report.is_score else ("loss", report.loss)
+        name = "score" if report.is_score else "loss"
+        value = -report.loss if report.is_score else report.loss
         lines.append(f"validation {name} of the merged model: {value:.3f} {report.loss_place}")
     if report.digest:
         lines.append(f"the run's final model: {report.digest[:16]}")

@@ -1,7 +1,7 @@
-"""The logs of a run folder: reads what the processes append to them, and rotates them.
+"""Reads what the processes of a run folder append to their logs.
 
-The processes write to their logs without their launcher, so that they survive it. Ours write JSON
-entries, which are told apart by their fields; a user's script and libraries write anything.
+Our processes write JSON entries, which are told apart by their fields; a user's script and
+libraries write anything.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import asyncio
 import codecs
 import json
 import re
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,8 +21,6 @@ from streams.json_text import to_json
 from streams.sanitize import sanitize
 
 LOG_POLL_SECONDS = 2.0  # for a log to grow, or to name missing text; then: another look
-LOG_BYTES_MAX = 8 * 2**20
-OLDER_LOGS = 2
 LINE_BYTES_MAX = 64 * 1024
 READ_BYTES_MAX = 2**20  # at one look; the log has the rest
 SHOWN_WARNING = "decodiloco warning: "  # begins each of ours among the lines of `ScriptOutput`
@@ -48,18 +45,23 @@ class LogReader:
         self._offset = path.stat().st_size if path.exists() else 0
 
     def new_lines(self, has_ended: bool = False) -> list[bytes]:
-        *lines, rest = (self.rest + self.read() + b"\n" * has_ended).split(b"\n")
+        """The lines that were finished since the last call; if it `has_ended`, also the rest."""
+        end = b"\n" if has_ended else b""
+        *lines, rest = (self.rest + self.read() + end).split(b"\n")
         self.rest = rest[-LINE_BYTES_MAX:]
         return lines
 
     def read(self) -> bytes:
+        """The bytes appended since the last call. Of too many, only the last, behind a note."""
         with suppress(OSError):
-            if (size := self._path.stat().st_size) == self._offset:
+            size = self._path.stat().st_size
+            if size == self._offset:
                 return b""
             start = self._offset if self._offset < size else 0  # it was rotated
             with self._path.open("rb") as log:
                 skipped = log.seek(max(start, size - READ_BYTES_MAX)) - start
-                payload, self._offset = log.read(READ_BYTES_MAX), log.tell()
+                payload = log.read(READ_BYTES_MAX)
+                self._offset = log.tell()
             note = f"\n[{skipped:,} bytes are only in {self._path}]\n" if skipped else ""
             return note.encode(errors="replace") + payload
         return b""
@@ -75,14 +77,14 @@ def entry_in(line: str) -> Entry | None:
 
 
 def entry_text(entry: Entry) -> str:
-    """For the terminal. A warning keeps its fields; of any other entry, most are for the log."""
+    """An entry as a line for the terminal. A warning keeps its fields, an info only a few."""
     shown = _INFO_FIELDS if entry["level"] == "info" else entry.keys() - _UNSHOWN_FIELDS
     fields = "".join(f", {key}: {value}" for key, value in entry.items() if key in shown)
     return sanitize(f"{entry['event']}{fields}")
 
 
 def append_entry(path: Path, entry: Entry) -> None:
-    """For the launcher's own log. A full disk costs only the line."""
+    """Appends an entry to the launcher's own log. A full disk costs only the line."""
     with suppress(OSError), path.open("a", encoding="utf-8") as log:
         log.write(to_json(entry) + "\n")
 
@@ -94,7 +96,8 @@ class ScriptOutput:
     """
 
     def __init__(self, path: Path, shows_info: bool) -> None:
-        self._log, self._shows_info = LogReader(path), shows_info
+        self._log = LogReader(path)
+        self._shows_info = shows_info
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
         self._screen = Screen()
         self._previous = ""
@@ -108,7 +111,10 @@ class ScriptOutput:
         return [sanitize(row.rstrip()) for row in self._screen.rows if row.strip()]
 
     def new_lines(self, now_seconds: float | None, has_ended: bool = False) -> Iterator[str]:
-        """With the time, a bar becomes a line every few seconds, for a caller that cannot draw."""
+        """The lines that the script has finished since the last call.
+
+        Given the time, a bar becomes a line every few seconds, for a caller that cannot draw.
+        """
         lines = self._screen.feed(self._read())
         if has_ended:
             lines += self._screen.finish()
@@ -136,15 +142,19 @@ class ScriptOutput:
         return text
 
     def _readable(self, line: str) -> str:
-        previous, self._previous = self._previous, line
+        """A line of the log as the user sees it; empty if it is hidden."""
+        previous = self._previous
+        self._previous = line
         if _own_warning(previous) and line.startswith("  "):  # Python adds a line of source
             return ""
-        if (entry := entry_in(line)) is None:
+        entry = entry_in(line)
+        if entry is None:
             warning = _own_warning(line)
             return sanitize(SHOWN_WARNING + warning if warning else line)
         # A host shows the state of its run itself, and knows that it has started a syncer.
         is_about_run = "problem" in entry or entry.get("waits_for") in ("syncer", "tape")
-        if (entry["level"] == "info" or is_about_run) and not self._shows_info:
+        is_info = entry["level"] == "info" or is_about_run
+        if is_info and not self._shows_info:
             return ""
         if entry.get("about") == "protocol":
             return ""
@@ -155,18 +165,28 @@ class ScriptOutput:
 
 def _own_warning(line: str) -> str:
     """The text of our Python warning in this line; empty if there is none."""
-    return found[1] if (found := _OWN_WARNING.search(line)) else ""
+    found = _OWN_WARNING.search(line)
+    return found[1] if found else ""
 
 
 def warnings_in(lines: Sequence[bytes]) -> Iterator[str]:
-    """Our Python warnings, and those among the entries with their `first` names."""
-    for line in (each.decode(errors="replace") for each in lines):
+    """Our warnings in these lines of a log: Python warnings, and entries of that level."""
+    for raw_line in lines:
+        line = raw_line.decode(errors="replace")
         if text := _own_warning(line):
             yield sanitize(f"WARNING: {text}")
-        elif (entry := entry_in(line)) and entry["level"] == "warning":
-            names = ", ".join(entry.get("first", ()))
-            more = " and more" if entry.get("files", 0) > len(entry.get("first", ())) else ""
-            yield sanitize(f"WARNING: {entry['event']}" + (f": {names}{more}" if names else ""))
+            continue
+        entry = entry_in(line)
+        if entry and entry["level"] == "warning":
+            yield sanitize(f"WARNING: {entry['event']}{_listed_names(entry)}")
+
+
+def _listed_names(entry: Entry) -> str:
+    """A warning about many `files` or tensors names the `first` few. Empty for any other."""
+    first = entry.get("first", ())
+    names = ", ".join(first)
+    more = " and more" if entry.get("files", 0) > len(first) else ""
+    return f": {names}{more}" if names else ""
 
 
 async def keep_noting(logs: Sequence[Path], note: Callable[[str], None]) -> None:
@@ -174,49 +194,15 @@ async def keep_noting(logs: Sequence[Path], note: Callable[[str], None]) -> None
 
     An entry that repeats the last one is left out.
     """
-    readers, last = [*map(LogReader, logs)], ""
+    readers = [*map(LogReader, logs)]
+    last = ""
     while True:
         await asyncio.sleep(LOG_POLL_SECONDS)
         for line in (line for reader in readers for line in reader.new_lines()):
             entry = entry_in(line.decode(errors="replace"))
-            if entry and entry.get("about") == "text" and entry["event"] != last:
-                last, reason = entry["event"], entry.get("reason")
+            if entry is None or entry.get("about") != "text":
+                continue
+            if entry["event"] != last:
+                last = entry["event"]
+                reason = entry.get("reason")
                 note(sanitize(f"WARNING: {last} ({reason})" if reason else last))
-
-
-async def keep_rotating(folder: Path, note: Callable[[str], None]) -> None:
-    """Until cancelled. Only the first failure is noted."""
-    has_warned = False
-    while True:
-        try:
-            await asyncio.to_thread(rotate_logs, folder)
-        except OSError as error:
-            if not has_warned:
-                note(f"cannot rotate the logs in {folder}: {error}")
-            has_warned = True
-        await asyncio.sleep(LOG_POLL_SECONDS)
-
-
-def rotate_logs(folder: Path, bytes_max: int = LOG_BYTES_MAX) -> None:
-    """Move the content of each NAME.log above `bytes_max` to NAME.log.1. Raises OSError.
-
-    As with logrotate's `copytruncate`, a line that is written between copy and truncation is lost.
-    """
-    for path in (*folder.glob("logs/*.log"), *folder.glob("nats/*.log")):
-        if path.stat().st_size > bytes_max:
-            _rotate(path)
-
-
-def _rotate(path: Path) -> None:
-    older = [Path(f"{path}.{number}") for number in range(1, OLDER_LOGS + 1)]
-    draft = Path(f"{path}.new")  # on a full disk, the older logs stay
-    try:
-        with path.open("r+b") as log, draft.open("wb") as copy:
-            shutil.copyfileobj(log, copy)
-            copy.flush()
-            log.truncate(0)
-        for source, target in reversed(list(zip([draft, *older], older, strict=False))):
-            if source.exists():
-                source.replace(target)
-    finally:
-        draft.unlink(missing_ok=True)

@@ -44,7 +44,8 @@ async def refuse_lost_tape(backends: Backends, can_restore: bool) -> None:
     try:
         await check_tape(backends, may_read_archive=True)
     except TapeLost:
-        store, run = backends.store, backends.tape.run
+        store = backends.store
+        run = backends.tape.run
         last = await asyncio.to_thread(_last_archived, store, run)
         if last is None or not can_restore:
             raise
@@ -54,7 +55,10 @@ async def refuse_lost_tape(backends: Backends, can_restore: bool) -> None:
 async def restore_lost_tape(
     backends: Backends, folder: Path, supervisor: Supervisor, note: Callable[[str], None]
 ) -> None:
-    """Does nothing if the tape is there, so that the same command also continues the run later."""
+    """Restores the tape from the store's archive, once the old host is known to be gone.
+
+    It does nothing if the tape is there, so that the same command also continues the run later.
+    """
     run = backends.tape.run
     if not await is_restoring(backends.connections[0], run):
         if await last_position(backends.tape):
@@ -76,7 +80,8 @@ async def restore_lost_tape(
 async def _run_restore(folder: Path, supervisor: Supervisor) -> list[str]:
     """Shows the progress of `decodiloco restore`, and returns the other lines that it printed."""
     restore = role_process(str(folder), "restore", "--print-progress")
-    log, report = LogReader(supervisor.log_path(restore)), list[str]()
+    log = LogReader(supervisor.log_path(restore))
+    report = list[str]()
     running = asyncio.create_task(supervisor.run_once(restore))
     try:
         with closing(ProgressRelay()) as relay:
@@ -92,12 +97,16 @@ async def _run_restore(folder: Path, supervisor: Supervisor) -> list[str]:
 
 
 async def check_no_other_host(config: Config, note: Callable[[str], None]) -> None:
-    """For a folder that seems moved, but may be a copy of one that runs on another machine."""
+    """Raises TransientError if another host writes the run.
+
+    It is for a folder that seems moved, but may be a copy of one that runs on another machine.
+    """
     async with opened_store(config.here.store, config.here.store_endpoint) as store:
         await _check_old_host_is_gone(store, config.run.name, note)
 
 
 async def _check_old_host_is_gone(store: BlobStore, run: str, note: Callable[[str], None]) -> None:
+    """Watches an archive with recent events for a while. Raises TransientError if it grows."""
     last = await asyncio.to_thread(_last_archived, store, run)
     if last is None or time.time() - last.time_seconds > SURELY_IDLE_SECONDS:
         return
@@ -116,6 +125,7 @@ def _last_archived(store: BlobStore, run: str) -> Envelope | None:
 
 
 def _offer(store: BlobStore, run: str, last: Envelope) -> str:
+    """The error message that offers `up --restore`. `last` is the archive's newest record."""
     age = format_age(max(0.0, time.time() - last.time_seconds))
     arguments = shlex.join(sys.argv[sys.argv.index("up") + 1 :] if "up" in sys.argv else ())
     # The lost host numbered a script's runs by its folders, which this one does not have.

@@ -46,7 +46,7 @@ _WAITS = {
 
 
 def event_text(event: Event, is_reward: bool = False, run_step: int = 0) -> str:
-    """Empty for an event that the author need not know of.
+    """An event as a line for the script's author; empty if they need not know of it.
 
     `run_step` is the furthest step of any script, or 0 if that is unknown.
     """
@@ -82,14 +82,16 @@ def event_text(event: Event, is_reward: bool = False, run_step: int = 0) -> str:
 def status_line(report: StatusReport, is_reward: bool = False) -> str:
     """Progress, validation loss and each learner's step. Tokens may be images, so none is named."""
     parts = [done_text(report["progress"], report["step"], report["seconds_left"])]
-    if (loss := report["loss_last"]) is not None:
+    loss = report["loss_last"]
+    if loss is not None:
         parts.append(validation_text(loss, is_reward, digits=3))
-    for each in report["learners"]:
-        state = _state_text(each, report["awaited"])
-        parts.append(learner_text(each["learner"], shown_step(each) or 0, state))
+    for learner in report["learners"]:
+        state = _state_text(learner, report["awaited"])
+        parts.append(learner_text(learner["learner"], shown_step(learner) or 0, state))
     if not report["learners"]:
         parts.append("no learner has joined yet")
-    if report["fence"] and not (report["leader"] or report["is_starting"]):
+    has_led = report["fence"] and not report["is_starting"]
+    if has_led and not report["leader"]:
         parts.append("no syncer is merging; learners keep training")
     return " | ".join(parts)
 
@@ -134,18 +136,23 @@ def wait_text(awaited: str) -> str:
 
 
 def _state_text(learner: StatusReport, awaited: list[str]) -> str:
-    state, waiting = learner["state"], learner["waiting"]
+    """What a learner does, in words. `awaited` are the learners that have yet to join."""
+    state = learner["state"]
+    waiting = learner["waiting"]
     if state in ("training", "waiting") and learner["evaluating"]:
         return "evaluating"
-    if state == "waiting" and waiting == "other learners" and awaited:
-        return f"waiting for {', '.join(awaited)} to join"
     if state == "waiting":
+        if waiting == "other learners" and awaited:
+            return f"waiting for {', '.join(awaited)} to join"
         return wait_text(waiting)
     return "no progress" if state == "hung" else str(state)
 
 
 def _join_text(join: LearnerJoined, run_step: int) -> str:
-    """A join does not tell the script's step: the learner chooses it afterwards, near the run's."""
+    """Says that a learner has joined or resumed, and for a late one how far the run is.
+
+    A join does not tell the script's step: the learner chooses it afterwards, near the run's.
+    """
     text = f"learner {join.learner} {'resumed' if join.learner_step else 'joined'}"
     if join.learner_step and join.moments.source == "zero":
         text += " with a fresh optimizer state"
@@ -154,15 +161,21 @@ def _join_text(join: LearnerJoined, run_step: int) -> str:
 
 
 def _end_text(departure: LearnerLeft) -> str:
-    """The tape of an older release has only a learner's own count."""
+    """Says at which step a learner has left.
+
+    The tape of an older release has only a learner's own count.
+    """
     if departure.global_step:
         return f"at step {departure.global_step}"
     return f"after {last_step(departure)} steps"
 
 
 def _change_text(change: SettingsChanged) -> str:
-    """The syncer sees how long updates take, but not whether network or CPU is the cause."""
-    if change.said:
+    """Says which settings an operator has changed, or the syncer for the bandwidth.
+
+    The syncer sees how long updates take, but not whether network or CPU is the cause.
+    """
+    if change.said:  # only a message has a sequence number, so this is an operator's
         return f"changed: {change_text(shown_values(change), change.speaker, change.reason)}"
     values = explained(change_text(shown_values(change), "", ""))
     if change.reason.startswith("the lines have room"):  # a stored text, which never changes

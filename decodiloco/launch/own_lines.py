@@ -42,7 +42,10 @@ MISSING_GUARD_SIGNS = ("finished its bootstrapping phase", "runs the script agai
 
 
 def late_failure_text(failure: str, own: Counter[str], main: Counter[str]) -> str:
-    """For a further learner that failed with the final model. `own` and `main` are stages."""
+    """The warning for a further learner that failed with the final model.
+
+    `own` and `main` are the stages of its script and of the main learner's.
+    """
     are_apart = _marked(own, FOLDER_MARK) != _marked(main, FOLDER_MARK)
     return (
         f"{failure}. The training is complete, and the main learner's script ended well. "
@@ -51,14 +54,17 @@ def late_failure_text(failure: str, own: Counter[str], main: Counter[str]) -> st
 
 
 def empty_loop_text(learner: str, is_main: bool) -> str:
-    """Only the main learner's files matter, so only that is a warning."""
+    """Says that a learner made no step; as a warning for the main one, whose files matter."""
     if is_main:
         return f"WARNING: the main learner, {learner}, {EMPTY_LOOP}. {UNTRAINED_FILES}"
     return f"learner {learner} {EMPTY_LOOP}"
 
 
 def last_lines_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
-    """Keys of the summary. `done` has, by learner, the stages of each script that ended well."""
+    """The summary's value for how long each script ran after its training.
+
+    `done` has, by learner, the stages of each script that ended well.
+    """
     seconds = {
         id_: max(map(float, marks))
         for id_, stages in sorted(done.items())
@@ -68,7 +74,10 @@ def last_lines_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
 
 
 def own_lines_notes(summary: Mapping[str, Any]) -> list[str]:
-    """Lines of the summary. Older summaries lack the keys."""
+    """The summary's lines about what scripts did before their `join` and after their training.
+
+    Older summaries lack the keys.
+    """
     lines = [*summary.get("joined_after_end", {}).values()]
     if ids := ", ".join(summary.get("failed_before_join", ())):
         lines.append(f"WARNING: the script of {ids} failed {BEFORE_JOIN}")
@@ -84,4 +93,5 @@ def own_lines_notes(summary: Mapping[str, Any]) -> list[str]:
 
 
 def _marked(stages: Counter[str], mark: str) -> set[str]:
+    """The values of the stages that begin with this mark."""
     return {word.removeprefix(mark) for word in stages if word.startswith(mark)}

@@ -46,16 +46,15 @@ def place_learners(
     turns = cycle(map(str, allowed))
     placed = [",".join(islice(turns, ranks)) for _ in range(learners)]
     note(f"learners train on {' | '.join(placed)}; the evaluator on the CPU")
-    if learners * ranks > len(allowed):
+    needed = learners * ranks
+    if needed > len(allowed):
         note(
-            f"WARNING: too few GPUs: {learners} learners need {learners * ranks}, and here.device "
+            f"WARNING: too few GPUs: {learners} learners need {needed}, and here.device "
             f"{setting!r} has {len(allowed)}, so they share memory and speed; use more GPUs, or "
             f"--learners {len(allowed) // ranks}"
         )
-    elif learners * ranks < len(allowed):
-        note(
-            f"{len(allowed) - learners * ranks} of the GPUs stay idle; raise --learners or --ranks"
-        )
+    elif needed < len(allowed):
+        note(f"{len(allowed) - needed} of the GPUs stay idle; raise --learners or --ranks")
     return placed
 
 
@@ -64,7 +63,8 @@ def script_variables(
 ) -> list[dict[str, str]]:
     """The variables that give each learner of a user's command its GPUs and its threads."""
     threads = {}
-    if "threads" in here.model_fields_set or (learners > 1 and "OMP_NUM_THREADS" not in os.environ):
+    would_compete = learners > 1 and "OMP_NUM_THREADS" not in os.environ  # each takes all cores
+    if "threads" in here.model_fields_set or would_compete:
         threads["OMP_NUM_THREADS"] = str(here.threads)  # as torchrun does
     setting = here.device if "device" in here.model_fields_set else "auto"
     if setting == "cpu":
@@ -133,15 +133,20 @@ class GpuWatch:
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note = cache(note)  # each warning once
-        self._first_users: dict[str, tuple[str, str | None]] = {}  # by GPU, with their shares
+        # By GPU, the first learner that was seen on it, and the GPUs that this one was given.
+        self._first_users: dict[str, tuple[str, str | None]] = {}
 
     def look(self, learner: str, variables: Mapping[str, str], stages: Iterable[str]) -> None:
-        share = _gpus_in(variables)
-        for gpu in (each for each in stages if each.startswith(GPU_MARK)):
-            first, their_share = self._first_users.setdefault(gpu, (learner, share))
-            if share != "" and (first == learner or (share and share == their_share)):
-                continue  # with too few GPUs, `share_gpus` has warned
-            whose = "a GPU despite here.device=cpu" if share == "" else f"learner {first}'s GPU"
+        """Warns if a learner's stages name a GPU that its `variables` do not give it."""
+        given = _gpus_in(variables)
+        is_for_cpu = given == ""
+        for gpu in (stage for stage in stages if stage.startswith(GPU_MARK)):
+            first, given_to_first = self._first_users.setdefault(gpu, (learner, given))
+            # With too few GPUs, `share_gpus` has warned.
+            is_shared_on_purpose = bool(given) and given == given_to_first
+            if not is_for_cpu and (first == learner or is_shared_on_purpose):
+                continue
+            whose = "a GPU despite here.device=cpu" if is_for_cpu else f"learner {first}'s GPU"
             self._note(
                 f"WARNING: learner {learner} trains on {whose}; check the script's device, and "
                 f"that nothing sets {VISIBLE_GPUS}, as `gpu_ids` in Accelerate's config does"
@@ -161,9 +166,15 @@ def share_gpus(ids: list[str], learners: int, note: Callable[[str], None]) -> li
 
 
 def with_batch(config: Config, ranks: int, has_gpus: bool) -> Config:
-    """If the batch is left out: each GPU gets the default, and each CPU rank a sequence or more."""
-    run, sequences = config.run, config.run.training.batch_sequences
-    if ranks <= (1 if has_gpus else HF_CPU_SEQUENCES if run.model.source else sequences):
+    """The config with a default batch that is large enough for the ranks of a learner.
+
+    Each GPU gets the default batch, and each CPU rank a sequence or more. A given batch stays.
+    """
+    run = config.run
+    sequences = config.run.training.batch_sequences
+    cpu_sequences = HF_CPU_SEQUENCES if run.model.source else sequences
+    ranks_that_fit = 1 if has_gpus else cpu_sequences
+    if ranks <= ranks_that_fit:
         return config
     values = {"training.batch_sequences": ranks * (sequences if has_gpus else 1)}
     return config.model_copy(update={"run": with_defaults(run, values)})

@@ -40,7 +40,8 @@ class ClusterSize:
             learner_ids(self.learners_max)
         syncer_ids(self.syncers)
         merger_ids(self.mergers)
-        if not 1 <= (ranks := self.ranks) <= RANKS_MAX:
+        ranks = self.ranks
+        if not 1 <= ranks <= RANKS_MAX:
             raise ConfigInvalid(f"--ranks {ranks}: a learner on one machine has 1 to {RANKS_MAX}")
 
     @property
@@ -119,12 +120,16 @@ def process_name(id_: str) -> str:
 def role_process(folder: str, command: str, *options: str, id_: str = "") -> ProcessSpec:
     """`decodiloco COMMAND` on the folder's run. Without an id, it is the only one of its kind."""
     name = f"{command}-{id_.removeprefix(f'{command}-')}" if id_ else command
-    arguments = command, f"{folder}/run.toml", *(("--id", id_) if id_ else ()), *options
+    id_option = ("--id", id_) if id_ else ()
+    arguments = command, f"{folder}/run.toml", *id_option, *options
     return ProcessSpec(name, id_ or command, "decodiloco.cli", arguments)
 
 
 def syncer_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
-    """They wait for the run without a limit: a script may load for hours before it creates it."""
+    """The syncers.
+
+    They wait for the run without a limit: a script may load for hours before it creates it.
+    """
     ids = syncer_ids(count)
     return tuple(role_process(folder, "syncer", "--wait-for-open=inf", id_=id_) for id_ in ids)
 
@@ -145,7 +150,9 @@ def spot_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec
 
 
 def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:
-    one = role_process(folder, "learner", id_=id_)
+    single = role_process(folder, "learner", id_=id_)
     if ranks == 1:
-        return one
-    return ProcessSpec(one.name, id_, "decodiloco.cli.launch_ranks", (str(ranks), *one.arguments))
+        return single
+    return ProcessSpec(
+        single.name, id_, "decodiloco.cli.launch_ranks", (str(ranks), *single.arguments)
+    )

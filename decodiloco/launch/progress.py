@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from decodiloco.config.times import faded_seconds
 from decodiloco.health.batch_parts import DIVIDED_AVERAGE, GAPS_IN_ORDER, part_lines, part_text
@@ -37,6 +38,13 @@ from streams.sanitize import sanitize
 SYNCERS = "the syncers"  # no learner id
 
 
+class _Heard(NamedTuple):
+    """A process's newest heartbeat, and when it came."""
+
+    seconds: float
+    heartbeat: Heartbeat
+
+
 @dataclass(slots=True)
 class LeaderOutage:
     """The time from the kill of the leading syncer until another one leads."""
@@ -48,7 +56,8 @@ class LeaderOutage:
 
     def steps_made(self) -> dict[str, int]:
         """Inner steps during the outage, for learners with at least two heartbeats in it."""
-        return {id_: steps[-1] - steps[0] for id_, steps in sorted(self.steps.items()) if steps[1:]}
+        by_id = sorted(self.steps.items())
+        return {id_: steps[-1] - steps[0] for id_, steps in by_id if len(steps) > 1}
 
 
 class RunProgress:
@@ -77,8 +86,8 @@ class RunProgress:
         self.unreported_steps = 0  # of killed learners, which only their heartbeats have shown
         self.outages: list[LeaderOutage] = []
         self._silent_seconds = faded_seconds(opening.run.times)
-        self._heartbeats: dict[str, tuple[float, Heartbeat]] = {}
-        self._syncer_heartbeats: dict[str, tuple[float, Heartbeat]] = {}
+        self._heartbeats: dict[str, _Heard] = {}  # by learner
+        self._syncer_heartbeats: dict[str, _Heard] = {}
         self._syncer_heard_seconds: float | None = None
         self._applied_seconds = 0.0
         self.parts: dict[str, BatchPart] = {}  # by learner, as last shown
@@ -109,10 +118,10 @@ class RunProgress:
         return self.folded.totals.merge_gap_seconds
 
     def restart(self, learners: Iterable[str]) -> None:
-        """The events so far are of earlier starts. Syncers and these learners are starting."""
+        """Notes that the syncers and these learners are starting, after the events so far."""
         self.leader = None
         self.own = tuple(learners)
-        self.starting = {SYNCERS, *(each for each in self.own if not self.has_finished(each))}
+        self.starting = {SYNCERS, *(id_ for id_ in self.own if not self.has_finished(id_))}
 
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""
@@ -144,19 +153,22 @@ class RunProgress:
         return text
 
     def new_parts(self) -> list[str]:
-        """Lines for the parts that have changed. The first one waits until all have chosen."""
-        works = {each.id: each.work for each in self.state.live_learners if each.work}
+        """Lines for the learners whose part of the batch has changed since the last call.
+
+        The first lines wait for a merge, and until all learners have chosen their parts.
+        """
+        works = {learner.id: learner.work for learner in self.state.live_learners if learner.work}
         parts = {id_: work.part for id_, work in works.items() if work.part}
-        if not (self.parts or (self.state.step and len(parts) == len(works))):
+        have_all_chosen = bool(self.state.step) and len(parts) == len(works)
+        if not (self.parts or have_all_chosen):
             return []
-        shown, self.parts = self.parts, self.parts | parts
-        return part_lines(
-            {
-                id_: part
-                for id_, part in parts.items()
-                if id_ not in shown or part_text(part) != part_text(shown[id_])
-            }
-        )
+        changed = {
+            id_: part
+            for id_, part in parts.items()
+            if id_ not in self.parts or part_text(part) != part_text(self.parts[id_])
+        }
+        self.parts = self.parts | parts
+        return part_lines(changed)
 
     def new_advice(self) -> list[str]:
         """Lines that a script's author gets once, as soon as they apply. Call `new_parts` first."""
@@ -180,22 +192,25 @@ class RunProgress:
         return lines
 
     def _lag_text(self) -> str:
-        """For an evaluation that is the newest event. A closing run's steps jump to their end."""
+        """Why the newest event, if it is an evaluation, may be worse than the script's alone.
+
+        Empty for a closing run, whose steps jump to their end.
+        """
         if self._evaluation is None or self.state.closing:
             return ""
         learners = self.state.learners.values()
-        tokens = self.state.opening.tokens + sum(each.tokens_trained for each in learners)
+        tokens = self.state.opening.tokens + sum(learner.tokens_trained for learner in learners)
         return lag_text(self._evaluation, self.view.global_step, tokens)
 
     def apply_heartbeat(self, heartbeat: Heartbeat, now_seconds: float) -> None:
         """Take in the heartbeat of a learner or a syncer."""
         if heartbeat.role == "syncer":
-            self._syncer_heartbeats[heartbeat.sender] = now_seconds, heartbeat
+            self._syncer_heartbeats[heartbeat.sender] = _Heard(now_seconds, heartbeat)
             self._syncer_heard_seconds = now_seconds
         learner = heartbeat.sender
         if heartbeat.role != "learner" or learner not in self.state.learners:
             return
-        self._heartbeats[learner] = now_seconds, heartbeat
+        self._heartbeats[learner] = _Heard(now_seconds, heartbeat)
         for outage in self.outages:
             if outage.seconds is None:
                 outage.steps.setdefault(learner, []).append(heartbeat.count("learner_step"))
@@ -215,13 +230,14 @@ class RunProgress:
         else:
             self._killed.add(target)
         if target in self._heartbeats:
-            trained = self._heartbeats[target][1].count("learner_step")
+            trained = self._heartbeats[target].heartbeat.count("learner_step")
             self.unreported_steps += max(0, trained - self.state.learners[target].learner_step)
 
     @property
     def live_learners(self) -> tuple[str, ...]:
         """Learners that joined and neither ended nor were killed, by id."""
-        return tuple(each.id for each in self.state.live_learners if each.id not in self._killed)
+        ids = (learner.id for learner in self.state.live_learners)
+        return tuple(id_ for id_ in ids if id_ not in self._killed)
 
     def has_finished(self, learner: str) -> bool:
         """Whether a learner left because the run was over."""
@@ -240,26 +256,27 @@ class RunProgress:
 
     def report(self, now_seconds: float) -> StatusReport:
         """The status report, with `silent_seconds` and how it ended for each learner."""
-        heartbeats = {f"learner/{id_}": each for id_, (_, each) in self._heartbeats.items()}
+        heartbeats = {f"learner/{id_}": heard.heartbeat for id_, heard in self._heartbeats.items()}
         report = status_report(self.view, heartbeats, self.view.time_seconds)
         for learner in report["learners"]:
             id_ = learner["learner"]
-            heard_seconds = self._heartbeats[id_][0] if id_ in self._heartbeats else None
-            silent_seconds = None if heard_seconds is None else now_seconds - heard_seconds
+            heard = self._heartbeats.get(id_)
+            silent_seconds = None if heard is None else now_seconds - heard.seconds
             learner["silent_seconds"] = silent_seconds
             learner["state"] = self._learner_state(id_, learner["state"])
             if learner["state"] == "killed":
                 learner["tokens_per_second"] = 0.0
             elif id_ in self.live_learners and (silent_seconds or 0.0) > self._silent_seconds:
                 learner["state"] = "silent"
-        report["problems"] = [each.as_plain() for each in self._problems(now_seconds)]
+        report["problems"] = [problem.as_plain() for problem in self._problems(now_seconds)]
         report["awaited"] = [id_ for id_ in self.expected if id_ not in self.state.learners]
-        report["leader"], report["is_starting"] = self.leader, SYNCERS in self.starting
+        report["leader"] = self.leader
+        report["is_starting"] = SYNCERS in self.starting
         if self.leader is None:
             report["seconds_left"] = None
         trained = sum(learner["tokens"] for learner in report["learners"])
         report["tokens"] = self.state.opening.tokens + trained
-        report["tokens_per_second"] = sum(each["tokens_per_second"] for each in report["learners"])
+        report["tokens_per_second"] = sum(row["tokens_per_second"] for row in report["learners"])
         return report
 
     def waiting_text(self, now_seconds: float) -> str:
@@ -272,25 +289,34 @@ class RunProgress:
         return f" ({', '.join(waiting)})" if waiting else ""
 
     def _problems(self, now_seconds: float) -> list[Problem]:
+        """The diagnosis of the run, without the problems that are normal while processes start."""
         heard = {
-            f"{each.role}/{each.sender}": each
-            for seconds, each in (*self._heartbeats.values(), *self._syncer_heartbeats.values())
+            f"{heartbeat.role}/{heartbeat.sender}": heartbeat
+            for seconds, heartbeat in (
+                *self._heartbeats.values(),
+                *self._syncer_heartbeats.values(),
+            )
             if now_seconds - seconds <= self.state.config.times.lost_seconds
         }
         tape_seconds = self.view.time_seconds + now_seconds - self._applied_seconds
-        low = low_share_problems(merged_shares(self.state, heard, self.view.activity))
-        found = diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low)
+        low_shares = low_share_problems(merged_shares(self.state, heard, self.view.activity))
+        found = diagnose(
+            self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low_shares
+        )
         expected = ["no_quorum"] if self.starting else []
         if self.starting and not self.view.activity.term_merges:  # of a round from the last start
             expected.append("round_stalled")
-        return [each for each in found if each.kind not in expected]
+        return [problem for problem in found if problem.kind not in expected]
 
     def _learner_state(self, learner: str, reported: str) -> str:
+        """A learner's state: what only the launcher knows, or else what `status` reports."""
         if learner in self.given_up:
             return "given up"
         if learner in self.starting:
             return "starting"
         if self.state.learners[learner].status == "left":
             return self.view.departures[learner].reason.replace("asked", "stopped")
-        is_new = reported == "silent" and learner not in self._heartbeats  # it has just joined
-        return "killed" if learner in self._killed else "starting" if is_new else reported
+        if learner in self._killed:
+            return "killed"
+        has_just_joined = reported == "silent" and learner not in self._heartbeats
+        return "starting" if has_just_joined else reported

@@ -18,7 +18,7 @@ _LINE = re.compile(r"progress: ([a-z ]+) ([0-9]+) of ([0-9]+)")
 
 @contextmanager
 def printed_progress(what: str) -> Iterator[ReportProgress]:
-    """The child's side, in place of `progress`."""
+    """Prints progress as lines for a `ProgressRelay`. A child uses it in place of `progress`."""
     printed_seconds = -math.inf
 
     def report_progress(done: int, total: int) -> None:
@@ -31,7 +31,7 @@ def printed_progress(what: str) -> Iterator[ReportProgress]:
 
 
 class ProgressRelay:
-    """The launcher's side. It shows one bar at a time, until `close`."""
+    """Shows a child's progress lines as a bar: one at a time, until `close`."""
 
     def __init__(self) -> None:
         self._bar = ExitStack()
@@ -43,11 +43,12 @@ class ProgressRelay:
         found = _LINE.fullmatch(line)
         if found is None:
             return False
-        if found[1] != self._what:
+        what, done, total = found.groups()
+        if what != self._what:
             self._bar.close()
-            self._what = found[1]
-            self._report_progress = self._bar.enter_context(progress(self._what))
-        self._report_progress(int(found[2]), int(found[3]))
+            self._what = what
+            self._report_progress = self._bar.enter_context(progress(what))
+        self._report_progress(int(done), int(total))
         return True
 
     def close(self) -> None:

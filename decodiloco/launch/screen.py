@@ -30,12 +30,12 @@ class Screen:
         self._is_erasing = False
 
     def feed(self, text: str) -> list[str]:
-        """Returns the lines that this text finishes."""
+        """Takes more output, and returns the lines that it finishes."""
         text = self._begun_code + text
         begun = _BEGUN_CODE.search(text[-40:])
         self._begun_code = begun[0] if begun else ""
         for number, part in enumerate(_CONTROL.split(text.removesuffix(self._begun_code))):
-            if number % 2:
+            if number % 2:  # `split` puts the codes between the texts
                 self._control(part)
             elif part:
                 self._write(part)
@@ -46,7 +46,9 @@ class Screen:
         rows = self.rows
         self.rows = [""]
         self.is_redrawn = False
-        self._row = self._column = self._erased_rows = 0
+        self._row = 0
+        self._column = 0
+        self._erased_rows = 0
         return rows
 
     def _open_rows_above(self) -> int:
@@ -73,10 +75,12 @@ class Screen:
         self._is_erasing = False
 
     def _control(self, code: str) -> None:
+        """Carries out a control character or an escape code."""
         if code == "\n":
             self._move_down(1)
             self._column = 0
-            self.is_redrawn &= self._row < len(self.rows) - 1 or self._erased_rows > 0
+            is_within_bars = self._row < len(self.rows) - 1 or self._erased_rows > 0
+            self.is_redrawn &= is_within_bars
         elif code == "\t":
             self._column += TAB_COLUMNS - self._column % TAB_COLUMNS
         elif code in "\r\b":
@@ -89,21 +93,29 @@ class Screen:
     def _command(self, letter: str, number: int) -> None:
         """Carries out the code `ESC [ number letter`."""
         count = max(1, number)
-        if letter in "AF":
+        if letter in "AF":  # up; F also goes to the row's start
             self._move_up(count)
-        elif letter in "BE":
+        elif letter in "BE":  # down; E also goes to the row's start
             self._move_down(min(count, len(self.rows)))
-        elif letter in "CD":
+        elif letter in "CD":  # right, left
             self._column = max(0, self._column + (count if letter == "C" else -count))
         elif letter == "K":
-            row = self.rows[self._row]
-            kept = " " * self._column + row[self._column :] if number == 1 else row[: self._column]
-            self.rows[self._row] = "" if number == 2 else kept
-        elif letter == "J" and not number:
+            self._erase_in_row(number)
+        elif letter == "J" and not number:  # erase all after the cursor
             self.rows[self._row :] = [self.rows[self._row][: self._column]]
-        if letter in "EFG":
+        if letter in "EFG":  # G goes to a column
             self._column = count - 1 if letter == "G" else 0
         self.is_redrawn |= letter in "ADFG"
+
+    def _erase_in_row(self, mode: int) -> None:
+        """Erases the row up to the cursor in mode 1, all of it in mode 2, or else its rest."""
+        row = self.rows[self._row]
+        if mode == 1:
+            self.rows[self._row] = " " * self._column + row[self._column :]
+        elif mode == 2:
+            self.rows[self._row] = ""
+        else:
+            self.rows[self._row] = row[: self._column]
 
     def _move_up(self, count: int) -> None:
         if not self.rows[self._row]:

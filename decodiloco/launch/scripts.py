@@ -11,19 +11,18 @@ import asyncio
 import os
 import re
 import shlex
-import shutil
 import signal
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from decodiloco.config import Config
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
 from decodiloco.launch.attempt import Attempt
 from decodiloco.launch.command import named_files
+from decodiloco.launch.command_checks import PORT_ADVICE
 from decodiloco.launch.display import Display
 from decodiloco.launch.hang_watch import HangPolicy
 from decodiloco.launch.own_lines import (
@@ -44,7 +43,6 @@ from decodiloco.process.signals import STOP_SIGNALS, stop_signal
 from streams.errors import Failure, UsageError
 
 JOIN_POLL_SECONDS = 0.05  # for the first script to join, or for a user's keys; then: another look
-PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
 MAIN_IS_DOWN = (
     "no script here has `session.is_main` until the main learner is back, so its files may miss "
     "the best model; `decodiloco export RUN --best -o best` writes that"
@@ -67,7 +65,10 @@ Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 
 
 def ending_of(status: int, stages: Counter[str]) -> Ending:
-    """`stages` has the number of ranks that reached each stage."""
+    """Classifies an attempt's end by its exit code.
+
+    `stages` has the number of ranks that reached each stage.
+    """
     if stages["repeated"]:  # the exit code is that of the refused training, or a shell hides it
         return "done" if stages["finished"] else "final"
     if stages["preempted"]:  # Lightning then exits with 0
@@ -86,36 +87,11 @@ def ending_of(status: int, stages: Counter[str]) -> Ending:
     return "interrupted" if stages["steady"] or has_lost_rank else "early"
 
 
-def check_command(command: Sequence[str]) -> None:
-    """Raises UsageError unless its first word is a program."""
-    if shutil.which(program := command[0]) is None:
-        advice = "check its name and your PATH, and put no quotes around the whole command"
-        if program.endswith(".py"):
-            advice = f"write `-- python {shlex.join(command)}`"
-        elif "=" in program and " " not in program:
-            advice = f"write `-- env {shlex.join(command)}`"
-        raise UsageError(f"{program!r} is not a program that can be started; {advice}")
-
-
-def check_own_model(config: Config) -> None:
-    """Raises UsageError if the config names a model too."""
-    if config.run.model.source:
-        raise UsageError(
-            "run.model.from is for the built-in trainer, and a script builds its own model; remove "
-            "that setting, or the command after `--`"
-        )
-
-
-def check_port(command: Sequence[str], learners: int) -> None:
-    """Raises UsageError if the torchrun of each learner would listen on the same port."""
-    found = re.search(r"(?:torchrun|torch\.distributed\.run)(.*?)(\.py| -m |$)", " ".join(command))
-    options = found[1] if found and not re.search("--standalone|--rdzv", found[1]) else ""
-    if learners > 1 and (port := re.search(r"--master.port[ =][1-9]\d*", options)):
-        raise UsageError(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
-
-
 def is_lone_torchrun(command: Sequence[str]) -> bool:
-    """Whether any port will do: nothing names one, and no other node expects the default one."""
+    """Whether this is a torchrun for which any port will do.
+
+    That is so if nothing names a port, and no other node expects the default one.
+    """
     line = " ".join(command)
     is_torchrun = re.search(r"torchrun|torch\.distributed\.run", line)
     is_arranged = re.search("--nnodes|--master|--rdzv", line)
@@ -134,10 +110,18 @@ def script_process(
     return ProcessSpec(name, launch.learner, "", tuple(command), variables=tuple(added.items()))
 
 
-class ScriptLearners:
-    """The first learner goes ahead until it has joined; see `StartGate` for the others meanwhile.
+class _LateFailure(NamedTuple):
+    """A script that has failed with the final model."""
 
-    So it downloads the data and creates the run alone. If it fails until its first step, the others
+    failure: Failure
+    stages: Counter[str]
+
+
+class ScriptLearners:
+    """Runs the scripts of this machine's learners, and restarts those that fail.
+
+    The first learner goes ahead until it has joined; see `StartGate` for the others meanwhile. So
+    it downloads the data and creates the run alone. If it fails until its first step, the others
     are not waited for, and the mistake is shown once. If it is killed, they go on if they can.
     `shows_info` is as in `ScriptOutput`.
     """
@@ -169,9 +153,11 @@ class ScriptLearners:
         self._supervisor = supervisor
         # Of the main learner's script, once that has had the chance to save its results.
         self._main_stages: Counter[str] | None = None
-        self._display, self._shows_info = display, shows_info
+        self._display = display
+        self._shows_info = shows_info
         self._lacks_guard = False  # a worker process has run the script's training again
-        self._changes, self._gpus = ChangeNotifier(), GpuWatch(display.note)
+        self._changes = ChangeNotifier()
+        self._gpus = GpuWatch(display.note)
         self._first_alone = True  # until it has joined
         self._was_first_killed = False  # before its join
         self._gate: StartGate | None = None  # with several learners, from `run` on
@@ -179,11 +165,10 @@ class ScriptLearners:
         self._has_stepped = False  # some learner has survived its first step
         self._has_trained = False  # some learner has taken H steps, or all that the run needed
         self._has_finished = False  # some learner has the final model
-        self._hopeful = {each.id for each in learners}  # those that may yet show that it trains
+        self._may_yet_train = {spec.id for spec in learners}  # ids not known to fail or be done
         self._joined: set[str] = set()  # ids whose script has got past `join` in some attempt
         self._stepped: set[str] = set()  # and those that have made a step
-        # By id, the failure and the stages of a script that failed with the final model.
-        self._late: dict[str, tuple[Failure, Counter[str]]] = {}
+        self._late_failures: dict[str, _LateFailure] = {}  # by id
 
     def start_all(self) -> None:
         """Lets the others go on, whatever the first has done."""
@@ -193,15 +178,16 @@ class ScriptLearners:
         self._changes.notify()
 
     async def run(self) -> None:
-        """Until all have ended or are given up. Raises for a script that does not train at all.
+        """Runs the scripts until all have ended or are given up.
 
-        Also if the main learner fails with the final model, but only when the others have ended.
+        Raises for a script that does not train at all. Also raises if the main learner fails with
+        the final model, but only when the others have ended.
         """
         if self.main_lock is not None and not self.main_lock.take():
             self._display.note("another learner in this folder is the main one (`session.is_main`)")
             self._learners[0] = _in_role(self._learners[0], "sibling")
         held = {spec.id for spec in self._learners if self._supervisor.is_held(spec.name)}
-        self._hopeful -= held  # they join only if the others train
+        self._may_yet_train -= held  # they join only if the others train
         if self._learners[0].id in held:
             self.start_all()
         if len(self._learners) > 1:
@@ -212,9 +198,9 @@ class ScriptLearners:
         async with asyncio.TaskGroup() as group:
             for spec in self._learners:
                 group.create_task(self._keep_running(spec))
-        if self._learners[0].id not in self._late:
+        if self._learners[0].id not in self._late_failures:
             await self._replace_main()
-        for id_, (failure, stages) in sorted(self._late.items()):
+        for id_, (failure, stages) in sorted(self._late_failures.items()):
             if self._main_stages is None:
                 raise ProcessFailed(f"{failure}; fix it and start again to get the final model")
             text = late_failure_text(str(failure), stages, self._main_stages)
@@ -232,7 +218,7 @@ class ScriptLearners:
         is_prompting = self._display.is_prompting
         seconds = SIGKILL_SECONDS if is_prompting else SIGTERM_SECONDS
         is_interrupted = stop_signal() == signal.SIGINT
-        names = [each.name for each in self._learners]
+        names = [spec.name for spec in self._learners]
         if self._first_alone:  # the others have nothing to save, and would repeat its last words
             for spec in self._learners[1:]:
                 if waiting := self._attempts.pop(spec.id, None):
@@ -249,7 +235,10 @@ class ScriptLearners:
             self._gate.open()
 
     def _start_all_if_loaded(self, stages_of_first: Counter[str]) -> None:
-        """After the first learner was killed, the others wait only for what it may yet prepare."""
+        """Lets the others go on after the first learner was killed, once the data is prepared.
+
+        That is known when the first one, or all the others, have reached `join`.
+        """
         if not (self._first_alone and self._was_first_killed):
             return
         others = (Launch.read(dict(spec.variables)) for spec in self._learners[1:])
@@ -263,8 +252,9 @@ class ScriptLearners:
             ids = self.done_with("stopped")  # the run is open, since a sibling cannot stop it
         if self._main_stages is not None or not ids:
             return
-        if (lock := self.main_lock) is not None and (not lock.take() or lock.is_done):
-            return
+        lock = self.main_lock
+        if lock is not None and (not lock.take() or lock.is_done):
+            return  # the main learner of another launcher saves the files, or has saved them
         spec = next(spec for spec in self._learners if spec.id == ids[0])
         self._display.note(
             f"the main learner is gone; starting the script of {spec.id} in its place to save files"
@@ -275,7 +265,7 @@ class ScriptLearners:
             raise self.given_up[spec.id]
 
     async def _end_main(self, stages: Counter[str]) -> None:
-        """After the main learner's script has ended well."""
+        """Notes that the main learner's script has ended well, and closes a run that it stopped."""
         if stages["finished"]:
             self._main_stages = stages
         elif stages["stopped"] and self.on_stop is not None:
@@ -286,6 +276,10 @@ class ScriptLearners:
             self.main_lock.mark_done()
 
     async def _keep_running(self, spec: ProcessSpec) -> None:
+        """Runs a learner's script again and again, until it ends well or is given up.
+
+        Raises its failure if the script trains nowhere.
+        """
         launch = Launch.read(dict(spec.variables))
         if not self._starts_early:
             await self._wait_for_first(spec)
@@ -297,12 +291,14 @@ class ScriptLearners:
                 self.hung.add(spec.id)
             if stages["finished"]:
                 self._note_if_loop_was_empty(launch)
-            if self._supervisor.was_struck(spec.name) and (status or not stages["finished"]):
+            has_finished_well = not status and stages["finished"]
+            if self._supervisor.was_struck(spec.name) and not has_finished_well:
                 self._note_if_main(launch)
+                continue  # after an injected fault it is restarted at once
+            if stages["killed"]:  # by `up --check`
                 continue
-            if stages["killed"]:
-                continue
-            if (ending := ending_of(status, stages)) == "done":
+            ending = ending_of(status, stages)
+            if ending == "done":
                 self.done[spec.id] = stages
                 self._rule_out(spec)
                 self.start_all()
@@ -313,11 +309,13 @@ class ScriptLearners:
             if launch.check:  # a restart would hide what the check is meant to find
                 raise failure
             # Restarted only to fetch the final model, it may have failed for its earlier reason.
-            if ending == "late" and (stages["stepped"] or not restarts.count):
-                self._late[spec.id] = failure, stages
+            may_be_earlier_failure = restarts.count and not stages["stepped"]
+            if ending == "late" and not may_be_earlier_failure:
+                self._late_failures[spec.id] = _LateFailure(failure, stages)
                 self._rule_out(spec)
                 return
-            if ending == "early" and not (stages["joining"] or stages["joined"]):
+            has_reached_join = stages["joining"] or stages["joined"]
+            if ending == "early" and not has_reached_join:
                 self._note_failure_before_join(launch)
             if ending != "interrupted" and not await self._trains_elsewhere(spec):
                 raise failure
@@ -340,40 +338,49 @@ class ScriptLearners:
             await self._changes.wait(lambda: not self._first_alone)
 
     def _note_failure_before_join(self, launch: Launch) -> None:
-        """A script that has joined earlier has no such mistake."""
+        """Warns of a further learner that fails before the `join` that the main one has passed.
+
+        A script that has joined earlier has no such mistake.
+        """
         id_ = launch.learner
         is_new = id_ not in self._joined and id_ not in self.failed_before_join
-        if launch.role == "sibling" and is_new and self._learners[0].id in self._joined:
+        has_main_joined = self._learners[0].id in self._joined
+        if launch.role == "sibling" and is_new and has_main_joined:
             self.failed_before_join.add(id_)
             self._display.note(f"WARNING: learner {id_} failed {BEFORE_JOIN}")
 
     def _note_if_loop_was_empty(self, launch: Launch) -> None:
-        """If none here has stepped, they were only started to fetch a finished run's model."""
+        """Says once that a learner has finished without a step.
+
+        If none here has stepped, they were only started to fetch a finished run's model.
+        """
         id_ = launch.learner
-        if self._stepped and id_ not in self._stepped and id_ not in self.joined_after_end:
+        have_only_others_stepped = bool(self._stepped) and id_ not in self._stepped
+        if have_only_others_stepped and id_ not in self.joined_after_end:
             self.joined_after_end[id_] = empty_loop_text(id_, is_main=launch.role != "sibling")
             self._display.note(self.joined_after_end[id_])
 
     def _note_if_main(self, launch: Launch) -> None:
-        """For a learner that is restarted."""
+        """If this restarted learner is the main one, says that nobody saves files meanwhile."""
         if launch.role != "sibling" and len(self._learners) > 1:
             self._display.note(MAIN_IS_DOWN)
 
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
-        """Waits until some learner has trained, or none is left that could."""
+        """Whether the script trains on another learner. Waits until one has, or none could."""
         self._rule_out(spec)
         if spec.id == self._learners[0].id:
             if not (self._has_stepped or self.has_trained_earlier):
                 return False  # the others would only repeat its mistake
             self.start_all()
-        await self._changes.wait(lambda: self._has_trained or not self._hopeful)
+        await self._changes.wait(lambda: self._has_trained or not self._may_yet_train)
         return self._has_trained
 
     def _rule_out(self, spec: ProcessSpec) -> None:
-        self._hopeful.discard(spec.id)
+        self._may_yet_train.discard(spec.id)
         self._changes.notify()
 
     async def _give_up(self, spec: ProcessSpec, failure: Failure, failures: int) -> None:
+        """Stops restarting a learner, with a warning. Raises `failure` if no other one trains."""
         if not await self._trains_elsewhere(spec):
             raise failure
         self.given_up[spec.id] = failure
@@ -388,6 +395,7 @@ class ScriptLearners:
     def _failure(
         self, spec: ProcessSpec, ending: Ending, status: int, stages: Counter[str]
     ) -> Failure:
+        """The error for an attempt that has not ended well, with advice if its cause is known."""
         command = shlex.join(spec.arguments)
         if stages["repeated"]:
             return UsageError(SECOND_TRAINING)
@@ -422,11 +430,8 @@ class ScriptLearners:
             has_ended = False
             while not has_ended:
                 is_awaited = self._first_alone and len(self._learners) > 1
-                seconds = (
-                    JOIN_POLL_SECONDS
-                    if is_awaited or self._display.is_prompting
-                    else SUPERVISOR_POLL_SECONDS
-                )
+                is_urgent = is_awaited or self._display.is_prompting
+                seconds = JOIN_POLL_SECONDS if is_urgent else SUPERVISOR_POLL_SECONDS
                 await asyncio.wait([running], timeout=seconds)
                 has_ended = running.done()
                 self._note_output(launch, attempt.show_output(has_ended))
@@ -449,18 +454,21 @@ class ScriptLearners:
         return status
 
     def _note_output(self, launch: Launch, lines: Sequence[str]) -> None:
+        """Looks for known mistakes in a script's new lines."""
         for line in lines:
             self._lacks_guard |= any(sign in line for sign in MISSING_GUARD_SIGNS)
             if launch.role == "sibling" and "address already in use" in line.lower():
                 self._display.note(f"learner {launch.learner} found a port taken; {PORT_ADVICE}")
 
     def _note_stages(self, id_: str, stages: Counter[str], is_running: bool) -> None:
+        """Notes how far a script has got, and lets the others start once it has joined."""
         if stages["joined"]:
             self._joined.add(id_)
             self.failed_before_join.discard(id_)  # a restart has helped
         if stages["stepped"]:
             self._stepped.add(id_)
-        self._has_trained |= bool(stages["steady"] or (stages["stepped"] and stages["finished"]))
+        has_trained_to_end = stages["stepped"] and stages["finished"]
+        self._has_trained |= bool(stages["steady"] or has_trained_to_end)
         self._has_finished |= bool(stages["finished"])
         is_past_start = bool(stages["steady"] or stages["finished"])
         self._has_stepped |= is_past_start or bool(stages["stepped"] and is_running)
@@ -479,7 +487,7 @@ def _in_role(spec: ProcessSpec, role: str) -> ProcessSpec:
 
 
 def _own_port() -> dict[str, str]:
-    """Two torchruns cannot both have the default port."""
+    """Variables that give a torchrun a free port: two cannot both have the default one."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        port = str(server.getsockname()[1])
-    return {"MASTER_PORT": port, "PET_MASTER_PORT": port}
+        _, port = server.getsockname()
+    return {"MASTER_PORT": str(port), "PET_MASTER_PORT": str(port)}

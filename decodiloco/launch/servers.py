@@ -17,7 +17,8 @@ from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.config import explicit_settings
 from decodiloco.launch.display import Display
 from decodiloco.launch.earlier_run import stored_settings
-from decodiloco.launch.folder import embedded_port, start_server, write_config
+from decodiloco.launch.embedded_server import embedded_port, start_server
+from decodiloco.launch.folder import write_config
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.command_line import PAGE_PORT
@@ -35,15 +36,18 @@ async def running_nats(
     folder: Path, config: Config, listen: ListenAddress | None, note: Callable[[str], None]
 ) -> AsyncIterator[tuple[Config, NatsServer | None]]:
     """Start the folder's own server if one is needed, and write its address to run.toml."""
-    server, nats, access = None, config.here.nats, AccessFolder(folder)
+    server = None
+    nats = config.here.nats
+    access = AccessFolder(folder)
     port = embedded_port(folder, nats)
     is_default = "nats" not in config.here.model_fields_set
-    if port is None and is_default and await asyncio.to_thread(_needs_another_server, config):
+    is_default_port_taken = port is None and is_default
+    if is_default_port_taken and await asyncio.to_thread(_needs_another_server, config):
         port = 0
     if listen is not None:
         if port is None:
             raise UsageError(f"--listen needs a server of its own, but {nats} is in use")
-        listen.open_socket().close()
+        listen.open_socket().close()  # raises now if the gateway's port is in use
         access.create(config.run.name, config.run.regions, str(listen))
     if port is None:
         note(f"using the server at {redacted_address(nats)}; it keeps the tape")
@@ -104,7 +108,10 @@ async def recording_leaves(
 
 
 def _needs_another_server(config: Config) -> bool:
-    """A new run must not use another launcher's server, which would end with that launcher."""
+    """Whether the run is new, and the server at its address is another launcher's.
+
+    A new run must not use another launcher's server, which would end with that launcher.
+    """
     return is_embedded(urlsplit(config.here.nats).port or 0) and not stored_settings(config)
 
 
@@ -118,6 +125,7 @@ async def _start_server(folder: Path, port: int, may_move: bool) -> NatsServer:
     """Start an embedded server, with 0 on any port. If cancelled meanwhile, stop it again."""
 
     def start() -> NatsServer:
+        """Starts the server. If it `may_move`, it takes any port when its own fails."""
         if not may_move:
             return start_server(folder, port or None)
         with suppress(Failure):  # another launcher may have taken the port just now
@@ -171,6 +179,7 @@ async def running_page(
     spec = ProcessSpec("page", "page", module, arguments, is_background=True)
 
     async def serve() -> None:
+        """Listens, and runs the dashboard from the first connection on."""
         try:
             with _listen(port) as listener:
                 display.page_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}/"
@@ -190,7 +199,7 @@ async def running_page(
 
 
 def _listen(port: int | None) -> socket.socket:
-    """Without a port, takes the default one or else any."""
+    """A socket on this port of 127.0.0.1; without one, on the default port or else on any."""
     if port is None:
         with suppress(TransientError):
             return _listen(PAGE_PORT)
@@ -202,8 +211,9 @@ def _listen(port: int | None) -> socket.socket:
 
 
 async def _wait_for_connection(listener: socket.socket) -> None:
-    """The connection stays in the socket's queue."""
-    loop, has_come = asyncio.get_running_loop(), asyncio.Event()
+    """Waits until a client connects, and leaves the connection in the socket's queue."""
+    loop = asyncio.get_running_loop()
+    has_come = asyncio.Event()
     loop.add_reader(listener, has_come.set)
     try:
         await has_come.wait()

@@ -24,18 +24,15 @@ from decodiloco.connect.guest import check_invitation, invitation_of, stay
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.launch.command import learner_advice
+from decodiloco.launch.command_checks import check_own_model
 from decodiloco.launch.display import Display
 from decodiloco.launch.folder import lock_folder
 from decodiloco.launch.learner_view import LearnerView
-from decodiloco.launch.logs import entry_text, keep_rotating
+from decodiloco.launch.log_rotation import keep_rotating
+from decodiloco.launch.logs import entry_text
 from decodiloco.launch.placement import script_variables
 from decodiloco.launch.plan import ProcessSpec
-from decodiloco.launch.scripts import (
-    SECOND_TRAINING,
-    ScriptLearners,
-    check_own_model,
-    script_process,
-)
+from decodiloco.launch.scripts import SECOND_TRAINING, ScriptLearners, script_process
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.working_folder import MainLock, open_main_lock, read_run_id, wait_for_creator
 from decodiloco.process.launch import Launch
@@ -47,9 +44,10 @@ DISK_ADVICE = "set here.disk to a writable folder"
 
 
 class SingleScript:
-    """The script loads `path` with `settings`, which gave `config`. Its log is below `here.disk`.
+    """Runs a user's command as one learner, or to create a run. Its log is below `here.disk`.
 
-    Any signal that asks to stop raises KeyboardInterrupt, once the script has ended.
+    The script loads `path` with `settings`, which gave `config`. Any signal that asks to stop
+    raises KeyboardInterrupt, once the script has ended.
     """
 
     def __init__(
@@ -78,21 +76,23 @@ class SingleScript:
             run_id = stay(self._config, wait_seconds, partial(_wait_for_run, wait_seconds))
             wait_for_creator(self._config.run.name)
             with os_errors_as(TransientError, f"folder {self._folder.parent}", DISK_ADVICE):
-                main = open_main_lock(run_id, self._folder.parent, self._note)
-            with closing(main):
-                self._train(main)
+                main_lock = open_main_lock(run_id, self._folder.parent, self._note)
+            with closing(main_lock):
+                self._train(main_lock)
 
-    def _train(self, main: MainLock) -> None:
+    def _train(self, main_lock: MainLock) -> None:
+        """Runs the script as a learner, and shows its progress and its summary."""
         path = self._folder.absolute() / "report"
         view = LearnerView(self._launch.learner, path, self._display)
         try:
-            self._run(replace(self._launch, report_file=str(path)), main, view)
+            self._run(replace(self._launch, report_file=str(path)), main_lock, view)
         finally:
             view.look()
         view.show_summary()
 
     @contextmanager
     def _alone_in_folder(self) -> Iterator[None]:
+        """Locks the learner's folder, stops what an earlier start has left, and shows our log."""
         name = self._launch.run if invitation_of(self._config) else f"id {self._launch.learner}"
         refusal = f"{name} is in use on this machine; each learner needs its own, so stop the other"
         with (
@@ -104,21 +104,22 @@ class SingleScript:
                 self._note(f"stopped {leftover}, left over from an earlier start")
             yield
 
-    def _run(self, launch: Launch, main: MainLock | None, view: LearnerView | None) -> None:
+    def _run(self, launch: Launch, main_lock: MainLock | None, view: LearnerView | None) -> None:
         """Runs the script to its end, with restarts."""
-        stage_folder = main.folder if main else self._folder
+        stage_folder = main_lock.folder if main_lock else self._folder
         spec = script_process(self._command, launch, stage_folder, self._variables)
         on_stop = partial(self._note, "stopping the script ...")
-        if not run_until_stopped(self._supervise(spec, main, view), on_stop):
+        if not run_until_stopped(self._supervise(spec, main_lock, view), on_stop):
             raise KeyboardInterrupt
 
     async def _supervise(
-        self, spec: ProcessSpec, main: MainLock | None, view: LearnerView | None
+        self, spec: ProcessSpec, main_lock: MainLock | None, view: LearnerView | None
     ) -> None:
+        """Runs the script with log rotation and the `view` beside it. Raises if it is given up."""
         supervisor = Supervisor(self._folder, self._note)
         scripts = ScriptLearners([spec], supervisor, self._display, shows_info=True)
         scripts.on_failure = partial(check_invitation, self._config)
-        scripts.main_lock = main
+        scripts.main_lock = main_lock
         scripts.hangs.hang_seconds = self._config.here.hang_seconds
         scripts.on_stop = self._close_run if may_steer(self._config.here) else None
         tasks = [asyncio.create_task(keep_rotating(self._folder, self._note))]
@@ -146,7 +147,7 @@ def _address_of(config: Config) -> RunAddress:
 
 
 def _wait_for_run(seconds_max: float, config: Config) -> str:
-    """Returns the run's id."""
+    """Waits until the run is created, and returns its id."""
     address = _address_of(config)
 
     async def wait() -> str:

@@ -25,7 +25,7 @@ ISOLATING_OPTIONS = "EIS"  # with one of them, Python does not run `sitecustomiz
 
 
 class StartGate:
-    """For a command whose logs are in `logs`. It is open until `shut`."""
+    """A locked file in `logs`, at which further learners wait. It is open until `shut`."""
 
     def __init__(self, command: Sequence[str], logs: Path) -> None:
         self._command = command
@@ -33,11 +33,15 @@ class StartGate:
         self._record = logs / "start.record"  # if the working folder has no shared one
         self._lock = ExitStack()
         with suppress(OSError):
-            (records := SHARED_FOLDER.resolve() / "starts").mkdir(exist_ok=True)
+            records = SHARED_FOLDER.resolve() / "starts"
+            records.mkdir(exist_ok=True)
             self._record = records / _digest_of(command)
 
     def variables(self) -> dict[str, str]:
-        """For a further learner. Also one that starts late records its files for the next time."""
+        """The variables that make a further learner wait at the gate.
+
+        Also one that starts late records its files for the next time.
+        """
         folders = str(Path(gate.__file__).parent), os.environ.get("PYTHONPATH")
         return {
             "PYTHONPATH": os.pathsep.join(filter(None, folders)),
@@ -46,7 +50,7 @@ class StartGate:
         }
 
     def shut(self) -> bool:
-        """Returns whether further learners may start now, since they will stop at the gate.
+        """Shuts the gate if further learners would stop at it. Returns whether they may start now.
 
         A shell script may download by itself, so it starts only if its data is known to be there.
         """
@@ -78,7 +82,7 @@ class StartGate:
 
 
 def _digest_of(command: Sequence[str]) -> str:
-    """Of its words, and of the code and configs that they name."""
+    """A digest of the command's words, and of the code and configs that they name."""
     digest = blake3(os.fsencode(shlex.join(command)))
     for path in named_files(command):
         digest.update(Path(path).read_bytes())
@@ -86,13 +90,17 @@ def _digest_of(command: Sequence[str]) -> str:
 
 
 def _is_python(command: Sequence[str]) -> bool:
-    """Whether it is this Python, in any environment, or its torchrun. Others may be wrappers."""
+    """Whether the command is this Python or its torchrun, and would load our `sitecustomize`.
+
+    The Python may be in any environment. Other programs may be wrappers.
+    """
     program = Path(shutil.which(command[0]) or command[0])
     if program == Path(sys.executable).with_name("torchrun"):
         return True
     for word in command[1:]:
         if not word.startswith("-") or word in ("-m", "-c"):
             break
-        if not word.startswith(("--", "-W", "-X")) and {*word} & {*ISOLATING_OPTIONS}:
+        is_letter_options = not word.startswith(("--", "-W", "-X"))  # such as -uI
+        if is_letter_options and {*word} & {*ISOLATING_OPTIONS}:
             return False
     return program.resolve() == Path(sys.executable).resolve()

@@ -1,52 +1,45 @@
-"""The summary of a finished run: as plain values for `--json`, and as text."""
+"""The summary of a finished run, as the plain values that `--json` prints and the folder keeps."""
 
 from __future__ import annotations
 
-import math
-import shutil
-import sys
-from collections.abc import Mapping
-from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from decodiloco.errors import Disagreement
 from decodiloco.health.batch_parts import part_lines
-from decodiloco.health.loss_spikes import RISE_MIN, UNSETTLED_RISE_SHARE
-from decodiloco.health.merged_share import SHARE_KEYS, share_lines
-from decodiloco.health.problems import format_size
-from decodiloco.health.token_rate import whole_percent
-from decodiloco.launch.faults.costs import fault_lines, fault_values
-from decodiloco.launch.final_weights import weights_lines, weights_values
-from decodiloco.launch.folder import folder_bytes, free_name_beside
-from decodiloco.launch.narration import warning_text
-from decodiloco.launch.own_lines import own_lines_notes
+from decodiloco.health.merged_share import SHARE_KEYS
+from decodiloco.launch.faults.costs import fault_values
+from decodiloco.launch.final_weights import weights_values
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.rollback import ForkSource, rollback_report
-from decodiloco.process.script_command import command_suffix
 from decodiloco.protocol.state import RunState
 from decodiloco.retention.states import find_best
 from streams.events import EvaluationReported
-from streams.json_text import to_json
 
 SHOWN_PROBLEMS = ("low_merged_share", "clipping", "scripts_differ")
 LOSS_RISE_MIN = 0.02  # of the best evaluation; a smaller rise is not worth a warning
 SPLIT_SPEEDUP_MIN = 1.33  # below it, half the rows save less than a quarter of a step's time
-TRAINED_FRACTION_MIN = 0.95  # of `end.tokens`
 
 
 def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     """The summary as plain values; `steps` are the inner steps of all learners together."""
-    state, report = progress.state, progress.report(0.0)
+    state = progress.state
+    report = progress.report(0.0)
     learners = report["learners"]
     outages = [outage for outage in progress.outages if outage.seconds is not None]
     finished = progress.view.finished_digests()  # also those whose leave a stop had held up
-    matches = finished.values()
-    unfinished = [each["learner"] for each in learners if each["state"] != "finished"]
+    digest_matches = finished.values()
+    unfinished = [learner["learner"] for learner in learners if learner["state"] != "finished"]
     best, best_kept = find_best(progress.view.comparable_evaluations(), progress.kept.has)
     faults = zip(progress.injected_faults, progress.fault_merges, strict=True)
-    kills = [(fault, merge) for fault, merge in faults if fault.hardship == "kill"]
+    kills = [
+        {"target": fault.target, "step": fault.seed, "merge": merge}
+        for fault, merge in faults
+        if fault.hardship == "kill"
+    ]
     source = ForkSource(quote(folder), progress.kept.ranges())
+    shares = {row["learner"]: {key: row[key] for key in SHARE_KEYS} for row in learners}
+    periods = sorted(progress.view.active_periods.items())
+    takeovers_seconds = [round(outage.seconds or 0.0, 3) for outage in outages]
     return {
         "dir": folder,
         "tape": f"{folder}/run.tape",
@@ -71,13 +64,13 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         **({"evaluates_reward": True} if state.config.evaluates_reward else {}),
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
-        "learner_shares": {each["learner"]: {k: each[k] for k in SHARE_KEYS} for each in learners},
-        "problems": [each for each in report["problems"] if each["kind"] in SHOWN_PROBLEMS],
+        "learner_shares": shares,
+        "problems": [found for found in report["problems"] if found["kind"] in SHOWN_PROBLEMS],
         "incidents": rollback_report(progress.view, source)["incidents"],
-        "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
-        "struck": [{"target": x.target, "step": x.seed, "merge": merge} for x, merge in kills],
+        "lives": {id_: len(incarnations) for id_, incarnations in periods},
+        "struck": kills,
         **fault_values(progress, report),
-        "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
+        "takeover_seconds": max(takeovers_seconds, default=None),
         "outages": [
             {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
         ],
@@ -90,114 +83,9 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         **({"second_training": True} if progress.has_second_training else {}),
         "is_script": state.config.is_scripted,
         **_script_values(progress),
-        "digests_equal": all(matches) if matches else None,
+        "digests_equal": all(digest_matches) if digest_matches else None,
         "digest": state.closed.digest.hex() if state.closed else None,
     }
-
-
-def print_summary(
-    summary: Mapping[str, Any], folder: Path, as_json: bool, has_source: bool
-) -> None:
-    """Raises Disagreement if the learners ended with different models."""
-    size_bytes = folder_bytes(folder)  # not stored, since it changes
-    if as_json:
-        print(to_json({**summary, "folder_bytes": size_bytes}))
-    else:
-        print("\n" + "\n".join(summary_lines(summary)))
-        print(f"\nThe run is in {summary['dir']}, and takes {format_size(size_bytes)}.")
-        with_export = has_source or bool(command_suffix(folder))
-        has_store = (folder / "store").is_dir()  # otherwise there is nothing here to shrink
-        for command in next_commands(
-            summary, _programs_folder(), with_export=with_export, with_shrink=has_store
-        ):
-            print(f"  {command}")
-        aim = "train on" if summary.get("stopped_fraction") else "double the training length"
-        print(f"To {aim}: {_programs_folder()}{fork_command(summary)}")
-        if summary.get("is_script") and "tokens" in summary.get("later_end", ()):
-            print("  (end.tokens=N is the new length: the data of all epochs or steps together)")
-    if summary["digests_equal"] is False:
-        raise Disagreement(f"run {summary['run']}: the learners ended with different models")
-
-
-def _programs_folder() -> str:
-    """Empty if our commands are on the PATH."""
-    if shutil.which("decodiloco") is not None:
-        return ""
-    path = Path(sys.executable).parent
-    return f"{path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}/"
-
-
-def summary_lines(summary: Mapping[str, Any]) -> list[str]:
-    """The summary as text. For a script, tokens may be images, and refusals are in the log."""
-    is_script, refused = summary.get("is_script"), _count(summary["refused"], "message")
-    lines = [
-        f"{_count(summary['learners'], 'learner')} trained {_work_text(summary)}",
-        f"{summary['merges']} merges" + ("" if is_script else f"; {refused} refused"),
-        *_share_lines(summary),
-        *_loss_lines(summary),
-        *_missed_best_lines(summary),
-        *_incident_lines(summary),
-        *_time_lines(summary),
-        *_shortfall_lines(summary),
-        *fault_lines(summary),
-        *_kill_lines(summary),
-        *_rejoin_lines(summary),
-    ]
-    if parent := summary.get("parent"):
-        lines.insert(0, f"a fork of {parent['run']} from merge {parent['step']}; since then:")
-        lines[2] = f"{summary['merges'] - parent['step']} merges, of a total of {lines[2]}"
-    if not (is_script or summary.get("faults")):
-        lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
-    lines.extend(_end_lines(summary))
-    return lines
-
-
-def next_commands(
-    summary: Mapping[str, Any],
-    programs: str = "",
-    *,
-    with_export: bool = False,
-    with_shrink: bool = True,
-) -> list[str]:
-    """Commands that inspect the run; `programs` is their folder, if that is not on the PATH."""
-    folder, decodiloco, replay = quote(summary["dir"]), f"{programs}decodiloco", f"{programs}replay"
-    middle = max(1, summary["merges"] // 2)
-    # A fork's earlier merges are its parent's. The last one is always kept.
-    if "parent" in summary or not _is_kept(summary, middle):
-        middle = summary["merges"]
-    commands = {
-        f"{decodiloco} watch {folder}": "see the run in a browser",
-        f"{decodiloco} verify {folder}": "recompute every kept merge from the stored deltas",
-    }
-    if not summary.get("is_script"):
-        commands[f"{replay} show {folder}"] = "print the recorded events"
-        state = f"{replay} state {folder} --merge {middle} -o m.safetensors"
-        commands[state] = "write the model as of that merge"
-    if with_export:
-        commands[f"{decodiloco} export {folder} -o model"] = "write the final model"
-    if with_shrink:
-        commands[f"{decodiloco} retain {folder} --shrink"] = (
-            "delete all but the last and best state"
-        )
-    width = max(map(len, commands))
-    return [f"{command:<{width}}   {does}" for command, does in commands.items()]
-
-
-def fork_command(summary: Mapping[str, Any]) -> str:
-    """The command that trains as long again. An older summary does not tell its run's end."""
-    end = summary.get("later_end", {"merges": 2 * summary["merges"], "tokens": "none"})
-    name = free_name_beside(Path(summary["dir"]), summary["run"]).name
-    settings = "".join(f" --set end.{key}={value}" for key, value in end.items())
-    return f"decodiloco fork {quote(summary['dir'])} --name {name}{settings}"
-
-
-def _work_text(summary: Mapping[str, Any]) -> str:
-    if step := summary.get("global_step"):  # not in runs of older releases
-        return f"the script to step {step}"
-    own = ", ".join(f"{id_} {count}" for id_, count in summary["learner_steps"].items())
-    if summary.get("is_script"):
-        return f"{summary['steps']:,} steps between them ({own})"
-    return f"{summary['tokens']:,} tokens in {summary['steps']:,} inner steps ({own})"
 
 
 def _evaluated_steps(
@@ -208,22 +96,24 @@ def _evaluated_steps(
     if not (best and losses[-1].global_step):
         return None
     evaluations = {"first": losses[0], "best": best, "last": losses[-1]}
-    return {name: each.global_step for name, each in evaluations.items()}
+    return {name: evaluation.global_step for name, evaluation in evaluations.items()}
 
 
 def _script_values(progress: RunProgress) -> dict[str, Any]:
+    """The summary's values about a script's time and length; empty for the built-in trainer."""
     state = progress.state
-    works = {id_: each.work for id_, each in state.learners.items() if each.work}
+    works = {id_: learner.work for id_, learner in state.learners.items() if learner.work}
     if not works or not state.config.end.tokens:
         return {}
-    trained = (state.tokens - state.opening.tokens) / state.config.end.tokens
-    alone = min((each.alone_seconds for each in works.values() if each.alone_seconds), default=0)
-    parts = {id_: x.part for id_, x in works.items() if x.part and x.part.divides_steps}
+    fraction_since_fork = (state.tokens - state.opening.tokens) / state.config.end.tokens
+    estimates_seconds = [work.alone_seconds for work in works.values() if work.alone_seconds]
+    alone_seconds = min(estimates_seconds, default=0) * min(1.0, fraction_since_fork)
+    parts = {id_: work.part for id_, work in works.items() if work.part and work.part.divides_steps}
     slow = [id_ for id_, work in works.items() if 0 < work.split_speedup < SPLIT_SPEEDUP_MIN]
     fraction = round(state.tokens / state.config.end.tokens, 4)
     return {
         "training_seconds": round(progress.training_seconds, 1),
-        "alone_seconds_estimate": round(alone * min(1.0, trained), 1),
+        "alone_seconds_estimate": round(alone_seconds, 1),
         "divided_steps": part_lines(parts),
         "split_saved_little": sorted(slow),
         "trained_fraction": fraction if state.closing == "tokens" else None,
@@ -231,204 +121,34 @@ def _script_values(progress: RunProgress) -> dict[str, Any]:
     }
 
 
-def _time_lines(summary: Mapping[str, Any]) -> list[str]:
-    if "training_seconds" not in summary or summary["learners"] < 2:
-        return []
-    seconds = math.floor(summary["training_seconds"] + 0.5)  # as the dashboard rounds
-    took = f"training took {seconds:,} s"
-    if alone := summary["alone_seconds_estimate"]:  # learners that share a device have none
-        took += (
-            f"; the fastest learner alone would take about {alone:,.0f} s (estimated from its step "
-            "times, without evaluations)"
-        )
-    lines = [took, *summary["divided_steps"]]
-    if ids := ", ".join(summary.get("split_saved_little", ())):  # not in older summaries
-        lines.append(
-            f"a step on half the rows was hardly faster (timed on {ids}). With `--set divide=steps`"
-            ", a new run takes whole batches and fewer steps: it ends sooner, but its loss can be "
-            "several percent higher"
-        )
-    return lines
-
-
-def _shortfall_lines(summary: Mapping[str, Any]) -> list[str]:
-    if stopped := summary.get("stopped_fraction"):
-        return [f"the run was stopped early, after {whole_percent(stopped)} % of its length"]
-    fraction = summary.get("trained_fraction")
-    if fraction is None or fraction >= TRAINED_FRACTION_MIN:
-        return []
-    return [
-        f"WARNING: the run trained on only {whole_percent(fraction)} % of its planned data; "
-        "learners were missing, or the script cut its epochs short. If it has a limit of its own "
-        "on its steps, pass that to join as `steps`"
-    ]
-
-
 def _later_end(state: RunState) -> dict[str, int]:
+    """The `end` settings of a fork that trains twice as long as this run."""
     end = state.config.end
-    reached = {"merges": (end.steps, state.step), "tokens": (end.tokens, state.tokens)}
-    # A short run may overshoot its end so far that twice that end would leave nothing to train.
-    return {
-        key: 2 * (at if 3 * limit <= 2 * at else limit)
-        for key, (limit, at) in reached.items()
-        if limit
-    }
-
-
-def _share_lines(summary: Mapping[str, Any]) -> list[str]:
-    lines = share_lines(summary.get("learner_shares", {}))  # not in older summaries
-    warnings = [warning_text(each) for each in summary.get("problems", ())]
-    return lines and ["fraction of the work merged:", *(f"  {line}" for line in lines), *warnings]
-
-
-def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
-    first, last = summary["loss_first"], summary["loss_last"]
-    if first is None:
-        return ["the merged model was not evaluated"]
-    if last is None or not math.isfinite(last):
-        last = math.inf
-    is_score = summary.get("evaluates_reward")
-    subject = f"validation {'score' if is_score else 'loss'} of the merged model"
-    if first == last:
-        return [f"{subject}: {_result_text(summary, 'last', last)}"]
-    first_text = _result_text(summary, "first", first)
-    last_text = _result_text(summary, "last", last)
-    best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
-    has_risen = best is not None and step != summary["merges"] and _is_clear_rise(best, last)
-    if is_score or not has_risen:  # a score may be sampled, so that its best value is partly luck
-        return [f"{subject}: first {first_text}, last {last_text}"]
-    guess = "  it overfits or diverges: use more data, a shorter run or a lower training.lr"
-    steps = summary.get("loss_global_steps")
-    place = f"step {steps['best']}" if steps else f"merge {step}"
-    has_cause = bool(_incident_lines(summary))
-    return [
-        f"{subject} ROSE: first {first_text}, best {best:.3f} at {place}, last {last_text}",
-        *([] if has_cause else [guess]),
-        _best_model_line(summary),
-    ]
-
-
-def _result_text(summary: Mapping[str, Any], which: str, loss: float) -> str:
-    """The `first` or `last` validation result, with its sign and the script's step."""
-    if not math.isfinite(loss):
-        return "not finite"
-    value = -loss if summary.get("evaluates_reward") else loss
-    steps = summary.get("loss_global_steps")
-    return f"{value:.3f} at step {steps[which]}" if steps else f"{value:.3f}"
+    limits = ("merges", end.steps, state.step), ("tokens", end.tokens, state.tokens)
+    later = {}
+    for key, limit, reached in limits:
+        if not limit:
+            continue
+        # A short run may overshoot its end so far that twice that end would leave nothing to train.
+        has_overshot = 2 * reached >= 3 * limit
+        later[key] = 2 * (reached if has_overshot else limit)
+    return later
 
 
 def _missed_best(progress: RunProgress, best: EvaluationReported | None) -> dict[str, Any]:
-    """A script can save only the merges that its main learner has evaluated."""
-    if best is None or not (progress.own and progress.state.config.is_scripted):
+    """The summary's value for a main learner whose best result is clearly worse than the run's.
+
+    A script can save only the merges that its main learner has evaluated.
+    """
+    has_own_script = progress.own and progress.state.config.is_scripted
+    if best is None or not has_own_script:
         return {}
     main = progress.own[0]
-    losses = [each.loss for each in progress.view.comparable_evaluations() if each.speaker == main]
+    losses = [
+        evaluation.loss
+        for evaluation in progress.view.comparable_evaluations()
+        if evaluation.speaker == main
+    ]
     if not losses or min(losses) - best.loss <= LOSS_RISE_MIN * abs(best.loss):
         return {}
     return {"main_best": {"learner": main, "loss": min(losses)}}
-
-
-def _missed_best_lines(summary: Mapping[str, Any]) -> list[str]:
-    main = summary.get("main_best")
-    if main is None:
-        return []
-    own = -main["loss"] if summary.get("evaluates_reward") else main["loss"]
-    return [
-        f"the best that the main learner, {main['learner']}, has seen and could save is {own:.3f}; "
-        f"another learner measured {_result_text(summary, 'best', summary['loss_best'])}",
-        _best_model_line(summary),
-    ]
-
-
-def _best_model_line(summary: Mapping[str, Any]) -> str:
-    export = f"decodiloco export {quote(summary['dir'])}"
-    if _is_kept(summary, summary["loss_best_step"]):
-        return f"  the best model: {export} --best -o best"
-    gone = "  that model was deleted to stay within the store's budget (retention.budget_mb)"
-    kept = summary.get("best_kept")  # not in older summaries
-    if kept is None:
-        return gone
-    command = f"{export} --merge {kept['step']} -o best"
-    return f"{gone}; the lowest loss of a kept one is {kept['loss']:.3f}: {command}"
-
-
-def _is_kept(summary: Mapping[str, Any], step: int) -> bool:
-    """An older summary does not tell which states are kept."""
-    return any(first <= step <= last for first, last in summary.get("states", [(step, step)]))
-
-
-def _is_clear_rise(best: float, last: float) -> bool:
-    """Near zero a few percent are noise, so there a loss must rise as much as in a spike."""
-    rise = last - best
-    if rise > UNSETTLED_RISE_SHARE * abs(best):
-        return True
-    return rise > max(RISE_MIN, LOSS_RISE_MIN * abs(best))
-
-
-def _incident_lines(summary: Mapping[str, Any]) -> list[str]:
-    """A rise of the validation loss alone is often overfitting, which `_loss_lines` reports."""
-    lines = []
-    for incident in summary.get("incidents", ()):  # not in older summaries
-        if incident["learners"]:
-            lines.append(f"WARNING: {incident['text']}")
-            if _is_kept(summary, incident["fork_step"]):  # `retain --shrink` may have deleted it
-                lines.append(f"  to undo it: {incident['command']}")
-    return lines
-
-
-def _end_lines(summary: Mapping[str, Any]) -> list[str]:
-    early = ", ".join(summary["left_early"])
-    lines = [f"left before the end: {early}"] if early else []
-    for id_ in summary.get("hung", ()):
-        log = f"{summary['dir']}/logs/learner-{id_}.log"
-        lines.append(f"WARNING: the script of learner {id_} hung; see {log}")
-    for id_ in summary.get("given_up", ()):  # not in older summaries
-        log = f"{summary['dir']}/logs/learner-{id_}.log"
-        lines.append(f"WARNING: learner {id_} kept failing and was not restarted again; see {log}")
-    if summary["digests_equal"]:
-        lines.append(f"{_agreement_text(summary)}: {summary['digest'][:16]}")
-    lines.extend(weights_lines(summary))
-    lines.extend(own_lines_notes(summary))
-    if summary["digests_equal"] is not False:
-        return lines
-    return [*lines, "ALARM: the learners ended with different models"]
-
-
-def _agreement_text(summary: Mapping[str, Any]) -> str:
-    """The tape shows what learners received. What a script holds at its exit is known only here."""
-    if not summary.get("is_script"):
-        who = "the other learners" if summary["left_early"] else "all learners"
-        return f"{who} ended with the same model"
-    if summary.get("scripts_kept_model"):
-        return "all scripts that this command started ended with the same model"
-    return "the run's final model"
-
-
-def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
-    if not summary["kills"]:
-        return []  # kills from outside are not on the tape
-    # An older summary has only the merge that a kill was planned for.
-    kills = ", ".join(
-        f"{x['target']} at merge {x.get('merge', x['step'])}" for x in summary["struck"]
-    )
-    lines = [f"killed with kill -9: {kills}"]
-    if summary["takeover_seconds"] is not None:
-        successor = "a new syncer" if summary.get("is_script") else "a standby syncer"
-        lines.append(f"{successor} took over within {summary['takeover_seconds']:.1f} s")
-    for outage in summary["outages"]:
-        steps = ", ".join(f"{id_} +{n}" for id_, n in outage["learners_stepped"].items())
-        stalled = [id_ for id_, n in outage["learners_stepped"].items() if n == 0]
-        verdict = f"; STALLED: {', '.join(stalled)}" if stalled else "; none stalled"
-        made = f"{steps}{verdict}" if steps else "no heartbeats"
-        lines.append(f"learner steps while {outage['syncer']} was down: {made}")
-    return lines
-
-
-def _rejoin_lines(summary: Mapping[str, Any]) -> list[str]:
-    joins = summary.get("lives", {})
-    rejoined = [f"{id_} ({_count(n - 1, 'time')})" for id_, n in joins.items() if n > 1]
-    return [f"learners that rejoined: {', '.join(rejoined)}"] if rejoined else []
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

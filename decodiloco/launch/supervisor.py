@@ -59,7 +59,8 @@ class Restarts:
         if self.count == RESTARTS_MAX:
             return False
         self.count += 1
-        self._note(f"{failure}; restarting in {(seconds := next(self._pauses)):.0f} s")
+        seconds = next(self._pauses)
+        self._note(f"{failure}; restarting in {seconds:.0f} s")
         await asyncio.sleep(seconds)
         self._began_seconds = time.monotonic()
         return True
@@ -123,10 +124,11 @@ class Supervisor:
             if self.pid(name) == pid:
                 self.signal_all(name, signal.SIGKILL)
 
-        if (pid := self.pid(name)) is not None:
+        pid = self.pid(name)
+        if pid is not None:
             self._struck.add(name)
             signal_group(pid, signal.SIGTERM)
-            self.signal_all(name, signal.SIGCONT)
+            self.signal_all(name, signal.SIGCONT)  # it may be paused
             asyncio.get_running_loop().call_later(SIGTERM_SECONDS, end_notice)
 
     def was_struck(self, name: str) -> bool:
@@ -134,8 +136,9 @@ class Supervisor:
         return name in self._struck
 
     def signal_all(self, name: str, number: signal.Signals) -> None:
-        """To a process and its descendants: the ranks of torchrun have groups of their own."""
-        if (pid := self.pid(name)) is None:
+        """Signals a process and its descendants: the ranks of torchrun have groups of their own."""
+        pid = self.pid(name)
+        if pid is None:
             return
         with suppress(psutil.NoSuchProcess):
             parent = psutil.Process(pid)
@@ -144,7 +147,7 @@ class Supervisor:
                     process.send_signal(number)
 
     def set_held(self, name: str, is_held: bool) -> None:
-        """A held learner starts, but waits before its join. Set it before the first start."""
+        """Makes a learner wait before its join, or lets it go on. Set it before the first start."""
         self._held[name] = is_held
         with os_errors_as(TransientError, f"folder {self._logs}", "check the disk"):
             self._logs.mkdir(parents=True, exist_ok=True)
@@ -244,6 +247,7 @@ class Supervisor:
         return f"{spec.name} ended with exit code {status}: {last}"
 
     def _write_pid_file(self) -> None:
+        """Lists the running processes for `stop_leftover_processes`, in case this one is killed."""
         pids = {name: pid for name in self._running if (pid := self.pid(name)) is not None}
         entries = []
         for name, pid in {**self._external_pids, **pids}.items():
@@ -265,10 +269,10 @@ class ProcessFailed(TransientError):
 
 
 def how_it_ended(status: int) -> str:
-    """For a result of `run_process`."""
+    """A result of `run_process` in words."""
     if status >= 0:
         return f"ended with exit code {status}"
-    names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
+    names = {known.value: known.name for known in signal.Signals}  # real-time signals have none
     return f"was ended by {names.get(-status, f'signal {-status}')}"
 
 
@@ -297,6 +301,7 @@ def stop_leftover_processes(folder: Path) -> list[str]:
 
 
 def _stop_processes(processes: Sequence[psutil.Process]) -> None:
+    """Sends SIGTERM to these processes and their children, and SIGKILL to those that stay."""
     for parent in tuple(processes):  # a user's command may be a shell, which passes on no signal
         with suppress(psutil.Error):
             if "decodiloco.cli.launch_ranks" not in parent.cmdline():

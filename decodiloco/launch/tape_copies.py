@@ -56,6 +56,7 @@ class TapeCopies:
             await self._archive(once=True)  # it ends by itself, perhaps before a late evaluation
 
     async def _keep(self, name: str, copy: Callable[[], Awaitable[None]]) -> None:
+        """Runs `copy` to its end, and starts it again after a TransientError."""
         restarts = Restarts(self._note)
         while True:
             try:
@@ -69,7 +70,8 @@ class TapeCopies:
         self._recorded = await self._replay.follow(tape, self._path, self._stop, self._note)
 
     async def _archive(self, once: bool = False) -> None:
-        tape, store = self._backends.tape, self._backends.store
+        tape = self._backends.tape
+        store = self._backends.store
         is_mirror = await has_mirror(self._backends.connections[0], tape.run)
         # One look for each segment: looks in between would cost more than storing it.
         await archive(tape, store, self._stop, 0, once, is_mirror, poll_seconds=ARCHIVE_AGE_SECONDS)

@@ -14,6 +14,8 @@ from pathlib import Path
 from decodiloco.process import terminal_relay
 
 STDIN = 0
+OUTPUT_MODES = 1  # an index into the result of `termios.tcgetattr`
+LOCAL_MODES = 3  # another
 RELAY_SECONDS_MAX = 2.0  # for a terminal's last output to reach the log; then: only the log gets it
 RELAY_POLL_SECONDS = 0.005  # for a terminal's last output to reach the log; then: another look
 COLUMNS_MIN = 20
@@ -33,7 +35,7 @@ class LearnerTerminal:
         self._own_end, self.script_end = os.openpty()
         self._is_open = True
         modes = termios.tcgetattr(self.script_end)
-        modes[1] &= ~termios.OPOST  # the log gets "\n", and not "\r\n"
+        modes[OUTPUT_MODES] &= ~termios.OPOST  # the log gets "\n", and not "\r\n"
         termios.tcsetattr(self.script_end, termios.TCSANOW, modes)
         self.resize()
         command = sys.executable, "-I", "-S", terminal_relay.__file__
@@ -54,7 +56,10 @@ class LearnerTerminal:
         return False
 
     async def close(self) -> None:
-        """Waits until the log has everything. A background job of the script may keep writing."""
+        """Closes the terminal, and waits until the log has all its output.
+
+        The wait is limited, since a background job of the script may keep writing.
+        """
         if self._is_open:
             self._is_open = False
             os.close(self.script_end)
@@ -67,5 +72,5 @@ class LearnerTerminal:
 def is_editing_input() -> bool:
     """Whether a script has turned off the echo of the launcher's terminal, as readline does."""
     with suppress(termios.error):
-        return not termios.tcgetattr(STDIN)[3] & termios.ECHO
+        return not termios.tcgetattr(STDIN)[LOCAL_MODES] & termios.ECHO
     return False

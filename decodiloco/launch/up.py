@@ -20,7 +20,7 @@ from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.cluster import Cluster, ClusterWorkload, LocalMachine
 from decodiloco.launch.config import folder_store, hosted_config, local_config, with_learners
 from decodiloco.launch.display import Display
-from decodiloco.launch.earlier_run import check_finished_run, script_tables, settings_if_readable
+from decodiloco.launch.earlier_run import check_finished_run, settings_if_readable
 from decodiloco.launch.faults.schedule import late_joiners
 from decodiloco.launch.folder import (
     OPTIONS_FILE,
@@ -37,8 +37,10 @@ from decodiloco.launch.logs import append_entry
 from decodiloco.launch.lost_host import check_no_other_host
 from decodiloco.launch.plan import ClusterSize
 from decodiloco.launch.replay_tools import ReplayTools
+from decodiloco.launch.run_name import script_tables
 from decodiloco.launch.scripts import SECOND_TRAINING
-from decodiloco.launch.summary import fork_command, print_summary, summarize
+from decodiloco.launch.summary import summarize
+from decodiloco.launch.summary_text import fork_command, print_summary
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.launch.user_script import UserScript
 from decodiloco.process.command_line import INTERRUPTED
@@ -60,21 +62,21 @@ def up(
     in_use: list[Path] = []
     while True:
         tables = read_tables(config_path) if config_path else script_tables(command, folder, in_use)
-        config, chosen = local_config(tables, str(config_path or "--set"), overrides, folder)
-        if size.listen or AccessFolder(chosen).exists():
-            config = hosted_config(config, chosen)
+        config, run_folder = local_config(tables, str(config_path or "--set"), overrides, folder)
+        if size.listen or AccessFolder(run_folder).exists():
+            config = hosted_config(config, run_folder)
         check_backends(config)
         with ExitStack() as stack:
             try:
-                stack.enter_context(lock_folder(chosen))
+                stack.enter_context(lock_folder(run_folder))
             except FolderInUse:
-                if chosen in in_use:  # the user has named it, so there is no other choice
+                if run_folder in in_use:  # the user has named it, so there is no other choice
                     raise
-                in_use.append(chosen)
+                in_use.append(run_folder)
                 continue
             if in_use:
                 print(f"another launcher uses {in_use[0]}; this run is separate", file=sys.stderr)
-            return run_cluster(chosen, config, size, as_json, replay, command)
+            return run_cluster(run_folder, config, size, as_json, replay, command)
 
 
 def run_cluster(
@@ -103,7 +105,8 @@ def run_cluster(
         else:
             display = Display(sys.stderr if as_json else sys.stdout, time.monotonic, bool(command))
             machine = LocalMachine(folder, size, Supervisor(folder, display.note), display, replay)
-            if (summary := _train(machine, config, command)) is None:
+            summary = _train(machine, config, command)
+            if summary is None:
                 return INTERRUPTED
             write_summary(folder, summary)
     print_summary(summary, folder, as_json, has_source=bool(config.run.model.source))
@@ -115,7 +118,7 @@ def run_cluster(
 def _train(
     machine: LocalMachine, requested: Config, command: Sequence[str]
 ) -> dict[str, Any] | None:
-    """Returns the summary, or None if it was interrupted."""
+    """Runs the workload in a cluster. Returns the summary, or None if it was interrupted."""
     if moved_from(machine.folder):
         _take_over_folder(machine, requested)
     workload: ClusterWorkload
@@ -125,7 +128,8 @@ def _train(
         from decodiloco.launch.built_in import BuiltInTrainer  # a script needs no readers of text
 
         workload = BuiltInTrainer(machine, requested)
-    folder, config = machine.folder, workload.config
+    folder = machine.folder
+    config = workload.config
     if existing_config(folder) is None:
         opened = settings_if_readable(config)  # the run may have been created by hand
         present = machine.size.learners - len(late_joiners(machine.size.faults))
@@ -134,18 +138,19 @@ def _train(
     _note_options(folder, machine.size)
     cluster = Cluster(machine, config, workload)
     on_stop = partial(print, "stopping all processes ...", file=sys.stderr)
-    if run_until_stopped(cluster.run(), on_stop, cluster.selector.new_loop) and cluster.progress:
+    is_finished = run_until_stopped(cluster.run(), on_stop, cluster.selector.new_loop)
+    if is_finished and cluster.progress:
         of_scripts = workload.summary_values() if isinstance(workload, UserScript) else {}
         return summarize(cluster.progress, str(folder)) | of_scripts
-    step = cluster.progress.state.step if cluster.progress else 0
-    when = "while restoring" if machine.size.restore and not step else f"at merge {step}"
+    merge = cluster.progress.state.step if cluster.progress else 0
+    when = "while restoring" if machine.size.restore and not merge else f"at merge {merge}"
     with suppress(OSError):  # the terminal may be gone
         print(f"stopped {when}; run the same command to continue", file=sys.stderr)
     return None
 
 
 def _take_over_folder(machine: LocalMachine, config: Config) -> None:
-    """At the first start after a move or a copy. Raises if the run would have two hosts."""
+    """Prepares a moved or copied folder for its first start. Raises if the run has another host."""
     folder = machine.folder
     check_own_store(folder)
     if config.here.store != folder_store(folder):
@@ -156,8 +161,10 @@ def _take_over_folder(machine: LocalMachine, config: Config) -> None:
 
 
 def _note_options(folder: Path, size: ClusterSize) -> None:
+    """Stores `--ranks` and `--bind` in the folder, so that advice can repeat them."""
     options = f" --ranks {size.ranks}" if size.ranks > 1 else ""
-    if (listen := size.listen) and listen != ListenAddress.parse(str(listen)):
+    listen = size.listen
+    if listen and listen != ListenAddress.parse(str(listen)):
         options += f" --bind {quote(listen.bind)}"
     if options or (folder / OPTIONS_FILE).exists():
         write_file(folder / OPTIONS_FILE, options)

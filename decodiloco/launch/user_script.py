@@ -23,20 +23,16 @@ from decodiloco.connect.tape_check import last_position
 from decodiloco.health.problems import format_age
 from decodiloco.launch.cluster import LocalMachine
 from decodiloco.launch.command import up_advice
-from decodiloco.launch.earlier_run import (
-    command_text,
-    is_continued,
-    is_replaceable,
-    set_aside,
-    stored_settings,
-)
+from decodiloco.launch.command_checks import check_own_model, check_port
+from decodiloco.launch.earlier_run import is_replaceable, set_aside, stored_settings
 from decodiloco.launch.folder import check_same_run, existing_config, write_file
 from decodiloco.launch.narration import STAND_IN
 from decodiloco.launch.own_lines import last_lines_values
 from decodiloco.launch.placement import script_variables, shares_device
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.scripts import ScriptLearners, check_own_model, check_port, script_process
+from decodiloco.launch.run_name import command_text, is_continued
+from decodiloco.launch.scripts import ScriptLearners, script_process
 from decodiloco.launch.working_folder import creating_run, open_main_lock, read_run_id
 from decodiloco.process.launch import Launch
 from decodiloco.process.main_learner import FOLDER_NOTE
@@ -56,7 +52,8 @@ class UserScript:
     """
 
     def __init__(self, machine: LocalMachine, requested: Config, command: Sequence[str]) -> None:
-        folder, note = machine.folder, machine.display.note
+        folder = machine.folder
+        note = machine.display.note
         check_port(command, machine.size.learners_max)
         advice = up_advice(sys.argv, folder, requested.run.name, command)
         self.config = _prepare_folder(folder, requested, command, note, advice)
@@ -84,7 +81,10 @@ class UserScript:
         await self._claim_main(tape)
 
     async def _claim_main(self, tape: Tape) -> None:
-        """A `join` or `learner` of this run may share the working folder."""
+        """Takes the lock that makes our first learner the main one, if it is free.
+
+        A `join` or `learner` of this run may share the working folder.
+        """
         if not self.learners:
             return
         run_id = await read_run_id(tape)
@@ -102,7 +102,10 @@ class UserScript:
             await self._run_scripts(progress, inbox)
 
     async def _limit_waits_after_end(self, progress: RunProgress) -> None:
-        """Our own scripts are restarted if they hang. Others are waited for as the syncers do."""
+        """Ends the wait for learners that do not fetch the final model of the closed run.
+
+        Our own scripts are restarted if they hang. Others are waited for as long as the syncers do.
+        """
         await _until(lambda: progress.state.closed is not None)
         seconds_max = progress.state.config.times.orphan_seconds_max
         self._scripts.hangs.end_run(seconds_max)
@@ -116,6 +119,10 @@ class UserScript:
         self._is_waiting_over = True
 
     async def _run_scripts(self, progress: RunProgress, inbox: Inbox) -> None:
+        """Runs the scripts to their end, and notes in `progress` how they ended.
+
+        Raises if all were given up, unless the run has guests.
+        """
         self._inbox = inbox
         if progress.state.closing and not progress.state.closed:  # the syncers wait for them all
             self._scripts.start_all()
@@ -129,15 +136,17 @@ class UserScript:
         progress.other_weights = self._scripts.done_with("replaced")
         progress.has_second_training = bool(self._scripts.done_with("repeated"))
         progress.all_kept = 0 < len(self.learners) == len(self._scripts.done_with("kept"))
-        own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
+        own = {spec.id for spec in self.learners}
+        failures = [*self._scripts.given_up.values()]
+        has_guests = self._machine.size.listen and progress.state.learners.keys() - own
         if len(failures) < len(own):
             await self._close_if_deserted(progress)
-        elif failures and not (self._machine.size.listen and progress.state.learners.keys() - own):
+        elif failures and not has_guests:
             raise failures[-1]  # the run stays open; a host with guests goes on serving them
         self._has_ended = True
 
     def summary_values(self) -> dict[str, Any]:
-        """What only the scripts' ends show, and not the tape."""
+        """The summary's values that only the scripts' ends show, and not the tape."""
         return {
             "failed_before_join": sorted(self._scripts.failed_before_join),
             "failed_after_training": self._scripts.failed_after_training,
@@ -153,24 +162,30 @@ class UserScript:
         return math.inf  # a script may load, evaluate or save for hours
 
     async def stop(self, progress: RunProgress | None) -> None:
+        """Ends the restarts, stops the scripts, and gives up the main learner's lock."""
         if self._running is not None:
             self._running.cancel()
             await asyncio.gather(self._running, return_exceptions=True)
         if progress and progress.state.closed is not None:  # they may be saving the final model
-            await self._machine.supervisor.wait_ended([each.name for each in self.learners])
+            await self._machine.supervisor.wait_ended([spec.name for spec in self.learners])
         await self._scripts.stop()
         if self._scripts.main_lock is not None:
             self._scripts.main_lock.close()
 
     def _start(self) -> asyncio.Task[None]:
-        self._running = self._running or asyncio.create_task(self._scripts.run())
+        """The task that runs the scripts. The first call starts it."""
+        if self._running is None:
+            self._running = asyncio.create_task(self._scripts.run())
         return self._running
 
     async def _close_if_deserted(self, progress: RunProgress) -> None:
-        """Scripts may stop before the end, as by early stopping. Guests may train on."""
+        """Waits until no learner is left, and closes the run if a script has stopped it early.
+
+        Guests may train on meanwhile. Raises TransientError if the scripts left for another reason.
+        """
         await _until(lambda: not progress.live_learners)
         if not (progress.state.closing or self._has_sent_closing):
-            if {each.reason for each in progress.view.departures.values()} == {"failed"}:
+            if {departure.reason for departure in progress.view.departures.values()} == {"failed"}:
                 raise TransientError(
                     "the script failed, although its command ended with exit code 0; a shell "
                     "script needs `set -e` for restarts. The same command continues the run"
@@ -191,15 +206,17 @@ class UserScript:
         self._has_sent_closing = True
 
     async def _on_failure(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
-        """Nobody shall wait for this learner."""
-        state, progress.given_up = progress.state, sorted(self._scripts.given_up)
+        """Keeps the run from waiting for a learner that has failed, or says how to."""
+        state = progress.state
+        progress.given_up = sorted(self._scripts.given_up)
         if learner not in state.learners and len(state.learners) < state.config.learners_min:
             await self._stand_in(progress, inbox, learner)
-        left = len({*progress.live_learners, *progress.expected} - {*progress.given_up})
-        if learner in progress.given_up and 0 < left < state.quorum and not state.closing:
+        remaining = len({*progress.live_learners, *progress.expected} - {*progress.given_up})
+        lacks_quorum = 0 < remaining < state.quorum and not state.closing
+        if learner in progress.given_up and lacks_quorum:
             self._machine.display.note(
-                f"WARNING: a merge needs {state.quorum} learners; to continue with {left}: "
-                f"decodiloco set {shlex.quote(str(self._machine.folder))} quorum={left}"
+                f"WARNING: a merge needs {state.quorum} learners; to continue with {remaining}: "
+                f"decodiloco set {shlex.quote(str(self._machine.folder))} quorum={remaining}"
             )
 
     async def _stand_in(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
@@ -208,9 +225,9 @@ class UserScript:
         Merging begins when `learners_min` ids have joined, so the others would wait for it.
         """
         state = progress.state
-        start = {"learner": learner, "seen": state.position, "cursor": b""}
-        start |= {"learner_step": 0, "tokens_trained": 0}
-        joined = {
+        counters = {"learner": learner, "seen": state.position, "cursor": b""}
+        counters |= {"learner_step": 0, "tokens_trained": 0}
+        join_fields = {
             "slot": 0,  # admission sets it
             "nonce": secrets.token_bytes(16),
             "region": self.config.here.region,
@@ -219,12 +236,15 @@ class UserScript:
             "versions": state.versions,
             "moments": Moments(source="zero", age_steps=0),
         }
-        await inbox.send(LearnerJoined.model_validate(start | joined))
+        await inbox.send(LearnerJoined.model_validate(counters | join_fields))
         await _until(lambda: learner in progress.state.learners or bool(progress.state.closed))
         if known := progress.state.learners.get(learner):
-            left = {"said": 1, "reason": "failed", "adopted": (), "digest": b""}
-            left |= {"incarnation": known.incarnation, "cursor": known.cursor}  # a fork has one
-            await inbox.send(LearnerLeft.model_validate(start | left))
+            leave_fields = {"said": 1, "reason": "failed", "adopted": (), "digest": b""}
+            leave_fields |= {
+                "incarnation": known.incarnation,
+                "cursor": known.cursor,
+            }  # a fork has one
+            await inbox.send(LearnerLeft.model_validate(counters | leave_fields))
 
 
 def script_processes(
@@ -265,9 +285,13 @@ def _prepare_folder(
     note: Callable[[str], None],
     advice: str,
 ) -> Config:
-    """The config to run with. A run that has merged nothing gives way: the script may be fixed."""
+    """Checks the folder's earlier run, stores the command, and returns the config to run with.
+
+    A run that has merged nothing is replaced, since the script may have been fixed.
+    """
     check_own_model(requested)
-    config, existing = requested, existing_config(folder)
+    config = requested
+    existing = existing_config(folder)
     if existing and is_replaceable(folder, existing):
         set_aside(folder, existing, note)
     elif existing:

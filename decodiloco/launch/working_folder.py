@@ -16,15 +16,17 @@ from streams.file_lock import try_lock
 from streams.tape import Tape, read_existing
 
 SHARED_FOLDER = Path(".decodiloco")
-MAIN_BYTE, PROBE_BYTE = 0, 1
+MAIN_BYTE = 0  # of the lock file; the main learner's launcher locks it
+PROBE_BYTE = 1  # all lock it, to see that the file system has locks
 CREATOR_SECONDS_MAX = 10.0  # for `up` to claim the main learner of its new run; then: anyone may
 CREATOR_POLL_SECONDS = 0.05  # for `up` to claim the main learner; then: another look
 
 
 class MainLock:
-    """Also `folder`, in which the scripts report their stages and take turns at their files.
+    """The lock that decides which launcher has the main learner.
 
-    Raises OSError if the folder cannot be written, or its file system has no locks.
+    In its `folder` the scripts also report their stages, and take turns at their files. Raises
+    OSError if that cannot be written, or its file system has no locks.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -39,7 +41,7 @@ class MainLock:
             raise
 
     def take(self) -> bool:
-        """Whether this process is the main learner's launcher from now on."""
+        """Tries to get the lock. Returns whether this launcher has the main learner from now on."""
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, MAIN_BYTE)
         except BlockingIOError, PermissionError:
@@ -82,7 +84,10 @@ async def read_run_id(tape: Tape) -> str:
 
 @contextmanager
 def creating_run(name: str) -> Iterator[None]:
-    """`up` starts its main learner before the run has an id to lock. Others wait for this block."""
+    """Makes other launchers wait for this block, in which `up` creates the run and takes its lock.
+
+    `up` starts its main learner before the run has an id to lock.
+    """
     with ExitStack() as stack:
         with suppress(OSError):  # `open_main_lock` reports it
             file = stack.enter_context((_shared_folder() / f"{name}.lock").open("a+"))
@@ -91,7 +96,10 @@ def creating_run(name: str) -> Iterator[None]:
 
 
 def wait_for_creator(name: str) -> None:
-    """Call it once the run exists. The limit is for an `up` of another run with this name."""
+    """Waits until no `up` is within `creating_run`. Call it once the run exists.
+
+    The time limit is for an `up` of another run with this name.
+    """
     with suppress(OSError), (SHARED_FOLDER / f"{name}.lock").open("r+") as file:
         for _ in range(round(CREATOR_SECONDS_MAX / CREATOR_POLL_SECONDS)):
             if try_lock(file):

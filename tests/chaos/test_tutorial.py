@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.launch.summary import summary_lines
+from decodiloco.launch.summary_text import summary_lines
 from tests.support.documented_commands import commands_in
 from tests.tidy.repository import ROOT, text_of
 

@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 
 import decodiloco
 from decodiloco.launch.config import to_toml
-from decodiloco.launch.earlier_run import script_tables
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import share_gpus
+from decodiloco.launch.run_name import script_tables
 from decodiloco.session.data.data_order import DataShard, ShardedBatches, sharded_order
 from decodiloco.session.data.length import measure_data, tokens_in
 from decodiloco.session.loops.released import RoundNumbers

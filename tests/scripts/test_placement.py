@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from decodiloco.config import HereConfig
-from decodiloco.launch import placement, scripts
+from decodiloco.launch import command_checks, placement
 from tests.support.forked import decodiloco
 from tests.tidy.repository import ROOT
 
@@ -68,7 +68,7 @@ def test_a_fixed_port_is_refused_for_several_learners(tmp_path, monkeypatch):
     ],
 )
 def test_a_port_that_torchrun_does_not_take_is_allowed(command):
-    assert scripts.check_port(shlex.split(command), 2) is None
+    assert command_checks.check_port(shlex.split(command), 2) is None
 
 
 @pytest.mark.long

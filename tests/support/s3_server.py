@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from decodiloco.launch.folder import PORT_CHECK_SECONDS
+from decodiloco.launch.embedded_server import PORT_CHECK_SECONDS
 from streams.errors import TransientError
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from decodiloco.launch.check.files import file_differences
 from decodiloco.launch.check.outcomes import Outcome, Runner
 from decodiloco.launch.check.training import loss_differences, training_differences
 from decodiloco.launch.check.variables import harmless_losses, variable_differences
+from decodiloco.launch.command_checks import check_own_model, check_port
 from decodiloco.launch.config import explicit_settings, local_config, to_toml
 from decodiloco.launch.display import Display
-from decodiloco.launch.scripts import check_own_model, check_port
 from decodiloco.launch.supervisor import ProcessFailed, how_it_ended
 from decodiloco.process.signals import interrupting_signals
 from streams.errors import UsageError
@@ -39,7 +39,7 @@ NOT_MAIN = (
 )
 HANG_FACTOR = 20  # times the script alone: a learner waits for the start of another
 # These say where the real run is, and how long. The check must reach none of it.
-HERE_PLACES = (
+LOCAL_KEYS_DROPPED = (
     "nats",
     "store",
     "nats_key",
@@ -49,7 +49,7 @@ HERE_PLACES = (
     "region",
     "fork_of",
 )
-RUN_PLACES = ("regions", "tape_replicas", "script", "end")
+RUN_KEYS_DROPPED = ("regions", "tape_replicas", "script", "end")
 
 
 def check_script(
@@ -59,7 +59,10 @@ def check_script(
     command: Sequence[str],
     as_json: bool,
 ) -> int:
-    """Returns an exit code: 1 if there were warnings. Raises if the script fails."""
+    """Runs the script alone and as learners, and prints where the two differ.
+
+    Returns an exit code: 1 if there were warnings. Raises if the script fails.
+    """
     tables = read_tables(config_path) if config_path else {"run": {"name": "check"}}
     requested, _ = local_config(tables, str(config_path or "--set"), overrides, None)
     check_own_model(requested)
@@ -75,11 +78,10 @@ def check_script(
         config = scratch / "check.toml"
         config.write_text(to_toml(trial_tables(requested, learners, alone.seconds)), "utf-8")
         run, error = runner.as_learners(("--config", str(config), "--learners", str(learners)))
-    has_trained = bool(run.main) and run.main[-1].is_complete
-    is_same_failure = has_trained and alone.status and _kind_of(alone.error) == _kind_of(run.error)
-    failure = _failure(run, error) if error and not is_same_failure else ""
-    warnings = [*dict.fromkeys(map(sanitize, _warnings(alone, run, bool(failure))))]
-    notes = [*map(sanitize, _notes(alone, run, bool(failure)))]
+    failure = _failure(run, error) if error and not _fails_as_alone(alone, run) else ""
+    has_failed = bool(failure)
+    warnings = [*dict.fromkeys(map(sanitize, _warnings(alone, run, has_failed)))]  # each once
+    notes = [*map(sanitize, _notes(alone, run, has_failed))]
     if failure:
         _show_output(run, display)
     if as_json:
@@ -94,9 +96,9 @@ def check_script(
 def trial_tables(requested: Config, learners: int, alone_seconds: float) -> dict[str, Any]:
     """The user's settings, for a run that stays in its folder and waits for no other machine."""
     tables = explicit_settings(requested)
-    here = {key: value for key, value in tables["here"].items() if key not in HERE_PLACES}
+    here = {key: value for key, value in tables["here"].items() if key not in LOCAL_KEYS_DROPPED}
     here["hang_seconds"] = max(requested.here.hang_seconds, HANG_FACTOR * alone_seconds)
-    run = {key: value for key, value in tables["run"].items() if key not in RUN_PLACES}
+    run = {key: value for key, value in tables["run"].items() if key not in RUN_KEYS_DROPPED}
     run |= {"learners_min": learners, "quorum": 1, "inner_steps": INNER_STEPS}
     run.pop("learners_expected", None)
     run["training"] = run.get("training", {}) | {"checkpoint_steps": 1}
@@ -117,6 +119,7 @@ def _check_alone(alone: Outcome, command: Sequence[str], display: Display) -> No
 
 
 def _warnings(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
+    """The differences that change what the script does, each with its remedy."""
     [trace, *_] = alone.traces
     yield from (text for text in run.warnings if UNEVALUATED not in text)
     if trace.loads_late:
@@ -129,7 +132,8 @@ def _warnings(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
         return
     yield from training_differences(trace, run)
     yield from file_differences(alone, run)
-    if run.main and run.main[-1].ends_untrained and not trace.ends_untrained:
+    ends_untrained = bool(run.main) and run.main[-1].ends_untrained
+    if ends_untrained and not trace.ends_untrained:
         yield (
             "after a restart the script ends with the untrained model; keep the weights that it "
             "loads at its end in `state`, or in a file"
@@ -151,14 +155,23 @@ def _notes(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
         yield "the script ended before the kill, so no restart was tried"
 
 
+def _fails_as_alone(alone: Outcome, run: Outcome) -> bool:
+    """Whether the learners have trained, and then raised the same exception as the script alone."""
+    has_trained = bool(run.main) and run.main[-1].is_complete
+    is_same_kind = _kind_of(alone.error) == _kind_of(run.error)
+    return has_trained and bool(alone.status) and is_same_kind
+
+
 def _failure(run: Outcome, error: str) -> str:
+    """The message for a script that fails only as a learner. `error` is that of `up`."""
     text = f"{error}: {sanitize(run.error)}" if run.error not in error else error
-    failed = [each for each in run.traces if error.startswith(f"learner {each.learner}:")]
     text += ". Alone, the script does not fail so"
+    failed = [trace for trace in run.traces if error.startswith(f"learner {trace.learner}:")]
     if failed and failed[-1].is_restart:
         remedy = LOST_FOLDER if run.error.startswith("FileNotFoundError") else LOST_VARIABLE
         return f"{text}; this was after its restart, so {remedy}"
-    return text if error.startswith("learner a:") else f"{text}; {NOT_MAIN}"
+    is_main = error.startswith("learner a:")
+    return text if is_main else f"{text}; {NOT_MAIN}"
 
 
 def _kind_of(error: str) -> str:

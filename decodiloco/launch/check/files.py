@@ -7,20 +7,27 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from decodiloco.launch.check.outcomes import Outcome
 from decodiloco.launch.check.variables import lost_variables
 from decodiloco.session.check.trace import Trace, Write
 
 LINES_RATIO_MAX = 1.5  # a restart repeats some lines of a log
-DATE = re.compile(
-    r"\d\d[-_:]\d\d[-_:]\d\d|\d{6}[-_]?\d{4}"
-)  # a folder of each step or epoch has none
+# A date or a time in a name. A folder of each step or epoch has none.
+DATE = re.compile(r"\d\d[-_:]\d\d[-_:]\d\d|\d{6}[-_]?\d{4}")
 UNCOMPARED_FOLDERS = {"__pycache__", ".decodiloco", ".cache", "tmp"}
 
 
+class _Finding(NamedTuple):
+    """A write that goes wrong in a run."""
+
+    write: Write
+    text: str  # with `{file}` for the file's name
+
+
 def file_differences(alone: Outcome, run: Outcome) -> Iterator[str]:
-    """The first one for each line of the script."""
+    """Warnings about the script's files; of its writes, at most one for each line of the script."""
     found: dict[str, str] = {}
     for write, text in (*_shared(alone, run), *_own_weights(alone), *_after_restart(alone, run)):
         if Path(write.path) in alone.files | run.files:
@@ -33,8 +40,11 @@ def file_differences(alone: Outcome, run: Outcome) -> Iterator[str]:
     yield from _missing(alone, run)
 
 
-def _shared(alone: Outcome, run: Outcome) -> Iterator[tuple[Write, str]]:
-    """After the last step all learners have the same model, and take turns to save it."""
+def _shared(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
+    """Finds files that the main learner and others both write.
+
+    Saving after the last step is fine: all learners have the same model then, and take turns.
+    """
     of_main = {write.path for trace in run.main for write in trace.writes}
     for write in (write for trace in run.others for write in trace.writes):
         if write.deletes or write.path not in of_main:
@@ -44,16 +54,17 @@ def _shared(alone: Outcome, run: Outcome) -> Iterator[tuple[Write, str]]:
         expected = alone.files.get(path) or 0
         if write.appends and lines > LINES_RATIO_MAX * expected > 0:
             text = f"{{file}} has {lines} lines for {expected} alone, since every learner writes it"
-            yield write, f"{text}; write it only `if decodiloco.is_main()`"
-        elif not (write.appends or write.line):
+            yield _Finding(write, f"{text}; write it only `if decodiloco.is_main()`")
+        elif not (write.appends or write.line):  # it was opened before the loop
             text = "every learner has {file} open, so they write over one another's lines"
-            yield write, f"{text}; open it only `if decodiloco.is_main()`"
+            yield _Finding(write, f"{text}; open it only `if decodiloco.is_main()`")
         elif not write.appends and write.phase not in ("start", "end"):
             text = "every learner writes {file}, so a worse or older one may replace a better one"
-            yield write, f"{text}; write it only `if decodiloco.is_main()`"
+            yield _Finding(write, f"{text}; write it only `if decodiloco.is_main()`")
 
 
 def _deletions(run: Outcome) -> Iterator[str]:
+    """Finds lines at which the other learners delete files of the main one."""
     of_main = [Path(write.path) for trace in run.main for write in trace.writes]
     deletions = (write for trace in run.others for write in trace.writes if write.deletes)
     for write in deletions:
@@ -65,14 +76,20 @@ def _deletions(run: Outcome) -> Iterator[str]:
 
 
 def _folders(run: Outcome) -> Iterator[str]:
-    """For weights that one line saves to a dated folder, of which each start has its own."""
+    """Finds weights that one line saves to a dated folder, of which each start has its own."""
     if len(run.main) < 2:
         return
-    killed, restarted = ([each for each in x.writes if each.has_weights] for x in run.main[:2])
-    names = {(write.line, Path(write.path).name): Path(write.path) for write in killed}
-    for write in restarted:
+    killed, restarted = run.main[:2]
+    earlier_paths = {
+        (write.line, Path(write.path).name): Path(write.path)
+        for write in killed.writes
+        if write.has_weights
+    }
+    for write in restarted.writes:
+        if not write.has_weights:
+            continue
         path = Path(write.path)
-        earlier = names.get((write.line, path.name), path)
+        earlier = earlier_paths.get((write.line, path.name), path)
         if earlier != path and DATE.search(os.path.relpath(path.parent, earlier.parent)):
             yield (
                 f"a restart saves {path.name} to another folder than before ({write.line}), and "
@@ -81,56 +98,75 @@ def _folders(run: Outcome) -> Iterator[str]:
             return
 
 
-def _own_weights(alone: Outcome) -> Iterator[tuple[Write, str]]:
+def _own_weights(alone: Outcome) -> Iterator[_Finding]:
+    """Finds weights that are saved between steps, when a learner does not have the merged ones."""
+    text = (
+        "in a run, {file} has one learner's weights and not the merged model; "
+        "save right after `session.evaluate`, or in `with session.merged_weights():`"
+    )
     for trace in alone.traces:
+        if trace.is_trainer:
+            continue
         for write in trace.writes:
-            if write.has_weights and write.phase == "training" and not trace.is_trainer:
-                text = "in a run, {file} has one learner's weights and not the merged model"
-                advice = (
-                    "save right after `session.evaluate`, or in `with session.merged_weights():`"
-                )
-                yield write, f"{text}; {advice}"
+            if write.has_weights and write.phase == "training":
+                yield _Finding(write, text)
 
 
-def _after_restart(alone: Outcome, run: Outcome) -> Iterator[tuple[Write, str]]:
-    if len(run.main) < 2 or not run.main[1].steps:
+def _after_restart(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
+    """Finds files that the restarted main learner empties, or replaces without a reason."""
+    if len(run.main) < 2:
         return
     killed, restarted = run.main[:2]
+    if not restarted.steps:
+        return
     earlier = {write.path for write in killed.writes}
     for write in (write for write in restarted.writes if write.path in earlier):
         path = Path(write.path)
         is_shorter = (run.files.get(path) or 0) < (alone.files.get(path) or 0)
-        if write.phase == "start" and not write.appends and is_shorter:
+        is_emptied = write.phase == "start" and not write.appends
+        if is_emptied and is_shorter:
             text = "a restart empties {file}, so it lacks the lines before the kill"
-            yield write, f'{text}; open it with "a"'
+            yield _Finding(write, f'{text}; open it with "a"')
         elif _is_needless(write, alone.traces[0]) and not _is_explained(run):
             text = "a restarted learner replaces {file}, although no result was better"
-            yield write, f"{text}; keep the best result in a dict, and pass that as `state=`"
+            advice = "keep the best result in a dict, and pass that as `state=`"
+            yield _Finding(write, f"{text}; {advice}")
 
 
 def _is_needless(write: Write, alone: Trace) -> bool:
-    """Whether the script alone leaves this file as it is from the kill on, by its held results."""
-    steps = [each.step for each in alone.writes if each.path == write.path]
-    is_held = not (alone.has_own_results or alone.is_trainer) and write.phase == "merged"
-    return is_held and bool(steps) and max(steps) <= min(alone.evaluations, default=-1) < write.step
+    """Whether the script alone saves this file only up to its first evaluation, and this is later.
+
+    The check repeats the first result of an evaluation, so no later result is better.
+    """
+    has_repeated_results = not (alone.has_own_results or alone.is_trainer)
+    if not has_repeated_results or write.phase != "merged":
+        return False
+    steps_alone = [other.step for other in alone.writes if other.path == write.path]
+    first_evaluation = min(alone.evaluations, default=-1)
+    return bool(steps_alone) and max(steps_alone) <= first_evaluation < write.step
 
 
 def _is_explained(run: Outcome) -> bool:
     """Whether a variable is reported for it, or the kill came before a checkpoint of `state`."""
     lost = lost_variables(run).values()
-    return any(each.is_declared or each.use == "decides" for each in lost)
+    return any(variable.is_declared or variable.use == "decides" for variable in lost)
 
 
 def _missing(alone: Outcome, run: Outcome) -> Iterator[str]:
-    """Numbers in a name may be a time or a loss, so names that differ only in those count alike."""
+    """Finds files that the run does not write, or at most half as many of.
+
+    Numbers in a name may be a time or a loss, so names that differ only in those count alike.
+    """
     written = {Path(write.path): write for trace in alone.traces for write in trace.writes}
     paths = [path for path in written if path in alone.files and _is_compared(path)]
     expected = Counter(map(_pattern, paths))
     found = Counter(map(_pattern, run.files))
     # The main learner may have skipped an epoch while it was down.
     has_all_epochs = _epochs(run.main) >= _epochs(alone.traces)
-    for pattern, path in {_pattern(path): path for path in paths}.items():
-        if not found[pattern] or (has_all_epochs and 2 * found[pattern] <= expected[pattern]):
+    examples = {_pattern(path): path for path in paths}
+    for pattern, path in examples.items():
+        has_too_few = has_all_epochs and 2 * found[pattern] <= expected[pattern]
+        if not found[pattern] or has_too_few:
             yield (
                 f"alone, {written[path].line or 'the script'} writes {expected[pattern]} like "
                 f"{_shown(path)}, and in the run {found[pattern]}; decide by `session.every(n)` or "
@@ -149,7 +185,9 @@ def _is_compared(path: Path) -> bool:
 
 
 def _pattern(path: Path) -> str:
-    return re.sub(r"\w*\d\w*", "#", path.stem) + path.suffix * path.suffix[1:].isalpha()
+    """The file's name with # for each word that has a digit, as in `#.pt` for `epoch_3.pt`."""
+    suffix = path.suffix if path.suffix[1:].isalpha() else ""  # not the `.25` of `loss_0.25`
+    return re.sub(r"\w*\d\w*", "#", path.stem) + suffix
 
 
 def _shown(path: Path) -> str:

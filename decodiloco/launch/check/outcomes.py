@@ -41,7 +41,7 @@ ERROR_LINE = re.compile(r"(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception|Exit)\b.*|
 
 @dataclass(slots=True)
 class Outcome:
-    """Of the script alone, or of a run. Paths are the user's."""
+    """What the script alone, or a run of it, has done. Paths are the user's."""
 
     status: int
     seconds: float
@@ -53,21 +53,24 @@ class Outcome:
     @property
     def error(self) -> str:
         """The line of its output that names the script's exception, or else the last one."""
-        errors = [found[1] for line in self.output if (found := ERROR_LINE.fullmatch(line))]
-        return (errors or self.output or [""])[-1]
+        for line in reversed(self.output):
+            if found := ERROR_LINE.fullmatch(line):
+                return found[1]
+        return self.output[-1] if self.output else ""
 
     @property
     def main(self) -> list[Trace]:
         """The starts of the main learner, which is the one that is killed."""
-        return [each for each in self.traces if each.learner == self.traces[0].learner]
+        return [trace for trace in self.traces if trace.learner == self.traces[0].learner]
 
     @property
     def others(self) -> list[Trace]:
+        """The traces of all learners but the main one."""
         return self.traces[len(self.main) :]
 
 
 class Runner:
-    """Keeps everything in `scratch`."""
+    """Runs a user's command in a sandbox, and keeps all files in `scratch`."""
 
     def __init__(self, command: Sequence[str], scratch: Path, note: Callable[[str], None]) -> None:
         self._command = command
@@ -77,9 +80,14 @@ class Runner:
         self._notes: set[str] = set()
 
     def alone(self) -> Outcome:
-        """A script that fails may depend on consecutive numbers, so it is tried with those too."""
+        """Runs the script without a launcher, in a shortened training.
+
+        That skips to the last epoch and step. A script that fails may depend on consecutive
+        numbers, so it is tried with those too.
+        """
         outcome = self._run("alone", ())
-        if not (outcome.status and any(x.steps and not x.is_trainer for x in outcome.traces)):
+        has_own_loop = any(trace.steps and not trace.is_trainer for trace in outcome.traces)
+        if not (outcome.status and has_own_loop):
             return outcome
         self._note("it has failed; trying again without a jump to its last epoch and step")
         marker = self._folder / CONSECUTIVE_FILE
@@ -87,10 +95,14 @@ class Runner:
         second = self._run("again", ())
         if second.status:
             marker.unlink()
-        return outcome if second.status else second
+            return outcome
+        return second
 
     def as_learners(self, options: Sequence[str]) -> tuple[Outcome, str]:
-        """Also returns the error of `up`, which gets these `options`; empty if it had none."""
+        """Runs the script under `up` with these `options`.
+
+        Also returns the error of `up`; empty if it had none.
+        """
         folder = self._folder / "run"
         up = sys.executable, "-P", "-m", "decodiloco", "up", "--no-page", "--dir", str(folder)
         errors = self._folder / "errors.log"
@@ -102,15 +114,22 @@ class Runner:
         with suppress(FileNotFoundError):
             problems = json.loads((folder / "summary.json").read_bytes())["problems"]
             # The check or the learners themselves find the other differences that a run reports.
-            outcome.warnings += [x["text"] for x in problems if "has validated" in x["text"]]
+            outcome.warnings += [
+                problem["text"] for problem in problems if "has validated" in problem["text"]
+            ]
         if not outcome.status:
             return outcome, ""
         error = "".join(_last_lines(errors.read_bytes())[-1:]).removeprefix("decodiloco: ")
-        if (failed := re.match(r"learner (\w+):", error)) and f"learner-{failed[1]}" in logs:
+        failed = re.match(r"learner (\w+):", error)
+        if failed and f"learner-{failed[1]}" in logs:
             outcome.output = _last_lines(logs[f"learner-{failed[1]}"])
         return outcome, error
 
     def _run(self, name: str, launcher: Sequence[str], errors: Path | None = None) -> Outcome:
+        """Runs the command, behind the words of `launcher`, in a new sandbox.
+
+        `name` is that of its log and of the folder for its traces. `errors` takes stderr apart.
+        """
         traces = self._folder / name
         traces.mkdir(parents=True)
         log = self._folder / f"{name}.log"
@@ -138,12 +157,16 @@ class Runner:
 
 @contextmanager
 def _streams(log: Path, errors: Path | None) -> Iterator[dict[str, Any]]:
-    """For a command's output. It gets a terminal if this process has one, as it would alone."""
+    """Popen's stream options for a command that writes to `log`.
+
+    It gets a terminal if this process has one, as it would alone.
+    """
     with ExitStack() as stack:
         output: Any = stack.enter_context(log.open("ab"))
         source = subprocess.DEVNULL
-        if (like := next(filter(os.isatty, (STDOUT, STDERR)), None)) is not None:
-            terminal = LearnerTerminal(log, like, margin=0)
+        own_terminals = [descriptor for descriptor in (STDOUT, STDERR) if os.isatty(descriptor)]
+        if own_terminals:
+            terminal = LearnerTerminal(log, own_terminals[0], margin=0)
             stack.callback(lambda: asyncio.run(terminal.close()))
             output = terminal.script_end
             source = terminal.script_end
@@ -152,7 +175,7 @@ def _streams(log: Path, errors: Path | None) -> Iterator[dict[str, Any]]:
 
 
 def _wait(process: subprocess.Popen[bytes]) -> int:
-    """Returns the exit code. If this process is interrupted, it stops the command first."""
+    """Waits for the exit code. Then, or at an interruption, stops the whole process group."""
     try:
         return process.wait()
     finally:
@@ -163,6 +186,7 @@ def _wait(process: subprocess.Popen[bytes]) -> int:
 
 
 def _last_lines(log: bytes) -> list[str]:
+    """The end of a log as a terminal would show it, without empty lines and our own entries."""
     screen = Screen()
     lines = [*screen.feed(log[-SHOWN_BYTES_MAX:].decode(errors="replace")), *screen.finish()]
     starts = [number for number, line in enumerate(lines) if line.startswith("Traceback")]
@@ -172,7 +196,11 @@ def _last_lines(log: bytes) -> list[str]:
 
 
 def _line_count(path: Path) -> int | None:
+    """None for a file that is large, binary or unreadable."""
     with suppress(OSError, UnicodeDecodeError):
-        if path.stat().st_size <= TEXT_BYTES_MAX and "\0" not in (text := path.read_text("utf-8")):
+        if path.stat().st_size > TEXT_BYTES_MAX:
+            return None
+        text = path.read_text("utf-8")
+        if "\0" not in text:
             return len(text.splitlines())
     return None

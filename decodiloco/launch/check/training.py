@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from itertools import combinations
+from typing import NamedTuple
 
 from decodiloco.launch.check.outcomes import Outcome
 from decodiloco.session.check.trace import Step, Trace
@@ -20,8 +21,16 @@ LOSS_STEPS = 3  # the first ones, before learning has changed the loss
 LOSS_RATIO_MIN = 1.35  # between all first losses alone and all in the run
 
 
+class _WrongRate(NamedTuple):
+    """A learner's learning rate at a step, and the one that the script has there alone."""
+
+    step: Step
+    rate: float
+    expected: float
+
+
 def training_differences(alone: Trace, run: Outcome) -> Iterator[str]:
-    """Each with its remedy."""
+    """Warnings about learning rates, rows, evaluations and length, each with its remedy."""
     yield from _rates(alone, run)
     yield from _rows(alone, run)
     yield from _evaluations(alone, run)
@@ -30,12 +39,18 @@ def training_differences(alone: Trace, run: Outcome) -> Iterator[str]:
 
 
 def loss_differences(alone: Trace, run: Outcome) -> Iterator[str]:
-    """For a loss that depends on the number of rows. Only SGD follows its scale."""
+    """Finds a loss that depends on the number of rows, as a sum does.
+
+    It may be harmless, since only SGD follows the scale of the loss.
+    """
     expected = _first_losses([alone])
     losses = _first_losses([trace for trace in run.traces if not trace.is_restart])
-    if not (expected and losses and _is_split(alone, run)) or min(*expected, *losses) <= 0:
+    if not (expected and losses):
         return
-    if max(min(expected) / max(losses), min(losses) / max(expected)) > LOSS_RATIO_MIN:
+    if not _is_split(alone, run) or min(*expected, *losses) <= 0:
+        return
+    gap_ratio = max(min(expected) / max(losses), min(losses) / max(expected))
+    if gap_ratio > LOSS_RATIO_MIN:
         yield (
             f"the first training loss is {expected[0]:.3g} alone and {losses[0]:.3g} on a part of "
             "the batch; take the mean over the rows that the step gets, not a sum or a division "
@@ -49,16 +64,18 @@ def _first_losses(traces: Sequence[Trace]) -> list[float]:
 
 
 def _is_split(alone: Trace, run: Outcome) -> bool:
+    """Whether some learner's first step has fewer rows than that of the script alone."""
     firsts = [trace.steps[0] for trace in (alone, *run.others) if trace.steps]
     return any(len(step.rows) < len(firsts[0].rows) for step in firsts)
 
 
 def _rates(alone: Trace, run: Outcome) -> Iterator[str]:
+    """Reports the largest difference of the first learner whose learning rates are wrong."""
     for trace in (*run.others, *run.main):
-        wrong = [(step, near) for step in trace.steps if (near := _missed_rates(step, alone))]
+        wrong = [found for step in trace.steps if (found := _wrong_rate(step, alone))]
         if len(wrong) < WRONG_STEPS_MIN:
             continue
-        step, (rate, expected) = max(wrong, key=lambda each: abs(each[1][0] - each[1][1]))
+        step, rate, expected = max(wrong, key=lambda found: abs(found.rate - found.expected))
         when = " after its restart" if trace.is_restart else ""
         yield (
             f"the learning rate at step {step.shown:,} is {expected:.6g} alone and {rate:.6g} in "
@@ -68,34 +85,42 @@ def _rates(alone: Trace, run: Outcome) -> Iterator[str]:
         return
 
 
-def _missed_rates(step: Step, alone: Trace) -> tuple[float, float] | None:
-    """A rate of this step that the script alone does not have near it, and the one that it has."""
-    near = [each for each in alone.steps if abs(each.number - step.number) <= NEAR_STEPS]
-    of_epoch = [each for each in alone.steps if each.epoch == step.epoch]
-    if all(each.rates == of_epoch[0].rates for each in of_epoch):
+def _wrong_rate(step: Step, alone: Trace) -> _WrongRate | None:
+    """A learning rate of this step that the script alone does not have near it, if there is one."""
+    near = [other for other in alone.steps if abs(other.number - step.number) <= NEAR_STEPS]
+    of_epoch = [other for other in alone.steps if other.epoch == step.epoch]
+    if all(other.rates == of_epoch[0].rates for other in of_epoch):  # a schedule by epoch
         near += of_epoch
-    near = sorted(near, key=lambda each: abs(each.number - step.number))
+    near.sort(key=lambda other: abs(other.number - step.number))
     for group, rate in enumerate(step.rates):
-        expected = [each.rates[group] for each in near if group < len(each.rates)]
-        is_close = any(math.isclose(rate, each, rel_tol=1e-6) for each in expected)
-        if expected and not (is_close or min(expected) <= rate <= max(expected)):
-            return rate, expected[0]
+        expected = [other.rates[group] for other in near if group < len(other.rates)]
+        if not expected:
+            continue
+        is_close = any(math.isclose(rate, other, rel_tol=1e-6) for other in expected)
+        is_between = min(expected) <= rate <= max(expected)
+        if not (is_close or is_between):
+            return _WrongRate(step, rate, expected[0])
     return None
 
 
 def _rows(alone: Trace, run: Outcome) -> Iterator[str]:
+    """Finds rows that are trained on twice: by two learners, or again after a restart."""
     expected = sum(len(step.rows) for step in alone.steps)
     rows = sum(len(step.rows) for trace in run.traces for step in trace.steps)
     if not expected:
         return
-    firsts = [trace for trace in run.traces if not trace.is_restart]
+    first_starts = [trace for trace in run.traces if not trace.is_restart]
+    # What the script repeats alone, between its even and its odd steps.
     by_chance = _repeated_fraction(alone.steps[0:8:2], alone.steps[1:8:2])
     advice = "seed the generator that draws them with `SEED + session.incarnation`, after the join"
-    for one, other in combinations(firsts, 2):
-        if _repeated_fraction(one.steps[:2], other.steps[:2]) > by_chance + REPEATED_FRACTION_MIN:
+    for learner, other in combinations(first_starts, 2):
+        if (
+            _repeated_fraction(learner.steps[:2], other.steps[:2])
+            > by_chance + REPEATED_FRACTION_MIN
+        ):
             if alone.has_loader:
                 advice = "train on the loader that `session.epochs()` hands out, and on no other"
-            yield f"learners {one.learner} and {other.learner} train on the same rows; {advice}"
+            yield f"learners {learner.learner} and {other.learner} train on the same rows; {advice}"
             return
     if len(run.main) > 1 and not alone.has_loader:
         first, restarted = run.main[:2]
@@ -109,16 +134,17 @@ def _rows(alone: Trace, run: Outcome) -> Iterator[str]:
         )
 
 
-def _repeated_fraction(one: Sequence[Step], other: Sequence[Step]) -> float:
-    """Of the rows in the smaller group of steps, those that are in the other too."""
-    fewer, more = sorted(
-        ([x for step in each for x in step.rows] for each in (one, other)), key=len
-    )
+def _repeated_fraction(steps: Sequence[Step], other_steps: Sequence[Step]) -> float:
+    """Of the rows in the smaller group of steps, the fraction that is in the other too."""
+    rows = [row for step in steps for row in step.rows]
+    other_rows = [row for step in other_steps for row in step.rows]
+    fewer, more = sorted((rows, other_rows), key=len)
     known = {*more}
     return sum(row in known for row in fewer) / (len(fewer) or 1)
 
 
 def _evaluations(alone: Trace, run: Outcome) -> Iterator[str]:
+    """Finds evaluations that bypass the session, or that a learner does at most half as often."""
     if alone.own_evaluation:
         yield (
             f"{alone.own_evaluation} evaluates outside the session, so in a run it measures one "
@@ -126,8 +152,9 @@ def _evaluations(alone: Trace, run: Outcome) -> Iterator[str]:
         )
     expected = len(alone.evaluations)
     of_main = sum(len(trace.evaluations) for trace in run.main)
-    most = max(len(trace.evaluations) for trace in run.traces) if run.traces else 0
-    if expected > 1 and 2 * (count := max(of_main, most)) <= expected:
+    most_of_one_start = max((len(trace.evaluations) for trace in run.traces), default=0)
+    count = max(of_main, most_of_one_start)
+    if expected > 1 and 2 * count <= expected:
         yield (
             f"the script evaluates {expected} times alone, and {count} times in a learner; write "
             "`session.every(n)` in place of a test of your own count"
@@ -135,7 +162,7 @@ def _evaluations(alone: Trace, run: Outcome) -> Iterator[str]:
 
 
 def _mean_loss(alone: Trace, run: Outcome) -> Iterator[str]:
-    """For a variable that has the first epoch's mean loss alone, and only a part of it in a run."""
+    """Finds a variable with the first epoch's mean loss alone, and only a part of it in a run."""
     if not (alone.has_loader and run.others):
         return
     other = run.others[0]  # the main learner takes a few larger batches, to time them
@@ -143,7 +170,7 @@ def _mean_loss(alone: Trace, run: Outcome) -> Iterator[str]:
         ratio = _over_mean_loss(name, alone)
         # A divisor that is the length of the dataset has not been shortened.
         means = 1.0, alone.pass_fraction
-        is_mean = any(math.isclose(ratio, each, rel_tol=MEAN_TOLERANCE) for each in means)
+        is_mean = any(math.isclose(ratio, mean, rel_tol=MEAN_TOLERANCE) for mean in means)
         if is_mean and 0 < _over_mean_loss(name, other) < PART_OF_MEAN_MAX * ratio:
             yield (
                 f"`{name}` is {alone.epoch_numbers[name]:.3g} after the first epoch alone, and "
@@ -153,13 +180,14 @@ def _mean_loss(alone: Trace, run: Outcome) -> Iterator[str]:
 
 
 def _over_mean_loss(name: str, trace: Trace) -> float:
-    """0 if the variable or the loss is unknown."""
+    """A variable divided by the first epoch's mean loss; 0 if either is unknown."""
     first_epoch = (step for step in trace.steps if step.epoch == trace.steps[0].epoch)
     losses = [step.loss for step in first_epoch if step.loss]
     return trace.epoch_numbers.get(name, 0) * len(losses) / (sum(losses) or math.inf)
 
 
 def _end(alone: Trace, run: Outcome) -> Iterator[str]:
+    """Finds a training that ends at another step in the run than alone."""
     lasts = [trace.steps[-1] for trace in run.traces if trace.steps]
     if not (lasts and alone.steps):
         return

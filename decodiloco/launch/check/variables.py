@@ -13,10 +13,10 @@ COUNT_RATIO_MAX = 1.4  # a kill repeats some steps, and a restart may skip some
 
 
 def variable_differences(alone: Trace, run: Outcome) -> Iterator[str]:
-    """Those that change what the script does, each with its remedy."""
+    """Warnings about variables that change what the script does, each with its remedy."""
     for name, variable in lost_variables(run).items():
         if variable.use == "decides" and not variable.is_declared:
-            yield _loss_text(name, variable, alone)
+            yield _lost_variable_text(name, variable, alone)
     for trace in run.others[:1]:
         yield from _declared_state(alone, trace)
     yield from _draws(alone, run)
@@ -25,7 +25,11 @@ def variable_differences(alone: Trace, run: Outcome) -> Iterator[str]:
 def harmless_losses(run: Outcome) -> Iterator[str]:
     """One line for all variables that a restart resets without another effect."""
     lost = lost_variables(run).items()
-    names = [f"`{name}`" for name, each in lost if each.use == "reported" and not each.is_declared]
+    names = [
+        f"`{name}`"
+        for name, variable in lost
+        if variable.use == "reported" and not variable.is_declared
+    ]
     if names:
         yield (
             f"a restart also resets {', '.join(names)}, which the script seems only to report; "
@@ -34,7 +38,7 @@ def harmless_losses(run: Outcome) -> Iterator[str]:
 
 
 def lost_variables(run: Outcome) -> dict[str, Variable]:
-    """Those that had changed before the kill, and did not come back with the restart."""
+    """By name, the variables that had changed before the kill, and that the restart has reset."""
     if len(run.main) < 2:
         return {}
     killed, restarted = run.main[:2]
@@ -46,6 +50,7 @@ def lost_variables(run: Outcome) -> dict[str, Variable]:
 
 
 def _is_lost(killed: Variable, restarted: Variable) -> bool:
+    """Whether a variable had changed before the kill, and starts over after the restart."""
     later = {*killed.values} - {killed.first}
     if killed.kind == "generator" or not later:
         return False
@@ -54,7 +59,8 @@ def _is_lost(killed: Variable, restarted: Variable) -> bool:
     return restarted.first not in later  # weights begin with other values unless they are seeded
 
 
-def _loss_text(name: str, variable: Variable, alone: Trace) -> str:
+def _lost_variable_text(name: str, variable: Variable, alone: Trace) -> str:
+    """The warning for a variable that a restart resets, with the remedy for its kind."""
     key = re.findall(r"\w+", name)[-1]
     if variable.kind == "trained":
         return _unmerged_text(name)
@@ -83,13 +89,16 @@ def _unmerged_text(name: str) -> str:
 
 def _counts_steps(variable: Variable | None) -> bool:
     """Whether it rises with most steps, and never falls."""
-    values = [each for each in variable.values if each is not None] if variable else []
+    values = [value for value in variable.values if value is not None] if variable else []
     is_rising = all(earlier <= later for earlier, later in pairwise(values))
     return is_rising and 2 * len({*values}) > len(values) > 2
 
 
 def _declared_state(alone: Trace, other: Trace) -> Iterator[str]:
-    """`state` survives a restart, but is not shared between learners."""
+    """Finds variables of `state` that are wrong because each learner has its own.
+
+    `state` survives a restart, but is not shared between learners.
+    """
     for name, variable in other.variables.items():
         expected = alone.variables.get(name)
         if not (variable.is_declared and variable.use == "decides" and expected):
@@ -107,13 +116,16 @@ def _declared_state(alone: Trace, other: Trace) -> Iterator[str]:
 
 
 def _draws(alone: Trace, run: Outcome) -> Iterator[str]:
-    firsts = [trace for trace in run.traces if not trace.is_restart]
+    """Finds random generators that go through the same states in two learners."""
+    first_starts = [trace for trace in run.traces if not trace.is_restart]
     for name, variable in alone.variables.items():
-        is_drawn_from = variable.kind == "generator" and 2 * len({*variable.values}) > len(
-            alone.steps
-        )
-        states = [{*trace.variables[name].values} for trace in firsts if name in trace.variables]
-        if is_drawn_from and any(len(one & other) > 2 for one, other in combinations(states, 2)):
+        changes_with_most_steps = 2 * len({*variable.values}) > len(alone.steps)
+        if variable.kind != "generator" or not changes_with_most_steps:
+            continue
+        states = [
+            {*trace.variables[name].values} for trace in first_starts if name in trace.variables
+        ]
+        if any(len(own & other) > 2 for own, other in combinations(states, 2)):
             label = f"`{name}`" if " " not in name else name
             yield (
                 f"{label} draws the same numbers in each learner; after the join, seed it with "

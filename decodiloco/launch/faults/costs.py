@@ -11,17 +11,20 @@ from decodiloco.monitor.status.report import StatusReport
 
 
 def fault_values(progress: RunProgress, report: StatusReport) -> dict[str, Any]:
-    """Empty for a run without planned faults."""
+    """The summary's values about planned faults; empty for a run without any."""
     if not (progress.injected_faults or progress.missed_faults):
         return {}
-    shares = {each["learner"]: each["share_merged"] or 0.0 for each in report["learners"]}
-    unmerged = sum(x.learner_step * (1 - shares[x.id]) for x in progress.state.learners.values())
+    merged_fractions = {row["learner"]: row["share_merged"] or 0.0 for row in report["learners"]}
+    unmerged_steps = sum(
+        learner.learner_step * (1 - merged_fractions[learner.id])
+        for learner in progress.state.learners.values()
+    )
     return {
-        "faults": dict(Counter(each.hardship for each in progress.injected_faults)),
+        "faults": dict(Counter(fault.hardship for fault in progress.injected_faults)),
         "late_faults": progress.late_faults,
         "missed_faults": progress.missed_faults,
         "goodput": report["goodput"],
-        "lost_steps": round(unmerged) + progress.unreported_steps,
+        "lost_steps": round(unmerged_steps) + progress.unreported_steps,
     }
 
 

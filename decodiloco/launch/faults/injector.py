@@ -1,7 +1,7 @@
 """Carries out schedules of faults: records each on the tape, and then signals the process.
 
-A learner that stays down is started again at once, and *held* before its join. So it returns at
-its place on the tape, which already includes the time that its script took to load.
+A learner that stays down is started again at once, and waits before its join. So it returns at its
+place on the tape, which already includes the time that its script took to load.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ FAULT_TAPE_SECONDS_MAX = 120.0
 
 
 def hold_absent(supervisor: Supervisor, size: ClusterSize, faults: Sequence[Fault]) -> None:
-    """Call it before the learners start."""
+    """Makes late and spot learners wait before their join. Call it before the learners start."""
     absent = *late_joiners(faults), *size.spot_ids
     for id_ in size.learner_ids:
         supervisor.set_held(process_name(id_), id_ in absent)
 
 
 class FaultInjector:
-    """Notes in `progress` which faults are still to come, and which came late."""
+    """Injects a cluster's planned faults, and counts the missed and late ones in `progress`."""
 
     def __init__(
         self,
@@ -61,8 +61,8 @@ class FaultInjector:
         self._size = size
         self._note = note
         self._incarnation = random_incarnation()
-        self._messages = 0
-        self._in_order = asyncio.Lock()
+        self._sequence_number = 0
+        self._recording = asyncio.Lock()
         self._began_seconds = time.monotonic()
         self._paused: set[str] = set()
         self._faults = pending_faults(size.faults, progress.state)
@@ -73,8 +73,9 @@ class FaultInjector:
             note(f"the run has passed {passed} of the planned faults, which are left out")
 
     async def run(self) -> None:
-        """Until the run is closed. Learners that are still down then get the final model."""
-        progress, size = self._progress, self._size
+        """Injects faults until the run ends. Learners that are down then get the final model."""
+        progress = self._progress
+        size = self._size
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self._follow_schedule())]
             if size.spot is not None:
@@ -90,12 +91,14 @@ class FaultInjector:
             self._supervisor.set_held(process_name(id_), False)
 
     async def _follow_trace(self, faults: Iterable[Fault]) -> None:
+        """Injects the joins and leaves of spot learners, each at its time."""
         for fault in faults:
             await asyncio.sleep(fault.seconds - self._elapsed_seconds())
             await self._record(fault, fault.target)  # a learner that is still loading delays nobody
             self._act(fault, fault.target)
 
     async def _follow_schedule(self) -> None:
+        """Injects each fault at its place. Afterwards, brings all back if the run cannot go on."""
         for number, fault in enumerate(self._faults):
             has_same_place = number > 0 and fault.place == self._faults[number - 1].place
             await self._wait_for_place(fault, has_same_place)
@@ -115,7 +118,11 @@ class FaultInjector:
         return state.step - self._due_merges[number] > len(state.fragments)
 
     async def _wait_for_place(self, fault: Fault, has_same_place: bool) -> None:
-        """Where progress cannot tell when a fault comes, the time since the one before does."""
+        """Waits until the run has reached the fault's place, or cannot advance to it.
+
+        A fault with the same place as the one before also waits for their recorded distance in
+        time, but at most until two more merges.
+        """
         gap_seconds = fault.gap_rounds * pace_of(self._progress.state).pace_seconds
         deadline_seconds = time.monotonic() + min(gap_seconds, FAULT_GAP_SECONDS_MAX)
         merge = self._progress.state.step
@@ -124,15 +131,20 @@ class FaultInjector:
             state = self._progress.state
             if time.monotonic() >= deadline_seconds:
                 return fault.is_due(state) or self._is_stuck()
-            return fault.is_due(state) and (state.step > merge + 1 or not has_same_place)
+            is_apart = not has_same_place or state.step > merge + 1
+            return fault.is_due(state) and is_apart
 
         await self._until(is_there)
 
     async def _inject(self, fault: Fault) -> bool:
-        """Waits for a target that is starting. Returns False if it is not in the run."""
+        """Records the fault and carries it out. Returns False if its target is not in the run.
+
+        It first waits for a target that is still starting.
+        """
         is_gone = partial(self._is_gone, fault.target)
         await self._until(lambda: self._is_out(fault.target) or self._target(fault) is not None)
-        if (target := self._target(fault)) is None:
+        target = self._target(fault)
+        if target is None:
             self._note(f"WARNING: no {fault.kind} of {fault.target}: it neither trains nor leads")
             return False
         await self._record(fault, target)
@@ -144,13 +156,14 @@ class FaultInjector:
         return True
 
     async def _record(self, fault: Fault, target: str) -> None:
+        """Sends the fault's event, and waits until it is on the tape. Raises TransientError."""
         is_by_merge = fault.merge and fault.fraction is None
-        async with self._in_order:
-            self._messages += 1
+        async with self._recording:
+            self._sequence_number += 1
             event = HardshipInjected(
                 speaker=SENDER,
                 life=self._incarnation,
-                said=self._messages,
+                said=self._sequence_number,
                 hardship=fault.kind,
                 target=target,
                 seed=fault.merge if is_by_merge else self._progress.state.step,
@@ -163,7 +176,9 @@ class FaultInjector:
                 )
 
     def _act(self, fault: Fault, target: str) -> None:
-        supervisor, name = self._supervisor, process_name(target)
+        """Sends the fault's signal to the target, and holds or releases its next start."""
+        supervisor = self._supervisor
+        name = process_name(target)
         if fault.stays_down or fault.kind == "join":
             supervisor.set_held(name, fault.stays_down)
         self._paused.discard(target)
@@ -182,12 +197,13 @@ class FaultInjector:
                 supervisor.signal_all(name, signal.SIGCONT)
 
     def _target(self, fault: Fault) -> str | None:
-        """Only a process that this launcher has started, and that is in the run."""
+        """The id of the process to strike: one that was started here, and is in the run."""
         if fault.kind in ("join", "resume") or fault.target in self._paused:
             return fault.target
         learners = [id_ for id_ in self._progress.live_learners if self._is_running(id_)]
         leader = self._progress.leader
-        return find_target(fault, learners, leader if leader and self._is_running(leader) else None)
+        running_leader = leader if leader and self._is_running(leader) else None
+        return find_target(fault, learners, running_leader)
 
     def _is_running(self, id_: str) -> bool:
         name = process_name(id_)
@@ -195,6 +211,7 @@ class FaultInjector:
         return is_in_run and self._supervisor.pid(name) is not None
 
     def _is_out(self, id_: str) -> bool:
+        """Whether it is no use to wait for this process to train or lead."""
         is_standby = id_ in syncer_ids(self._size.syncers) and self._progress.leader is not None
         return is_standby or self._is_gone(id_) or self._supervisor.is_held(process_name(id_))
 
@@ -202,16 +219,21 @@ class FaultInjector:
         return id_ in self._progress.given_up or id_ in self._progress.ended_scripts
 
     def _down_learners(self) -> list[str]:
-        """By the schedule. A spot learner returns by the clock."""
+        """The learners that the schedule has paused or holds; spot learners return by the clock."""
         own = self._size.learner_ids[: self._size.learners]
-        return [x for x in own if x in self._paused or self._supervisor.is_held(process_name(x))]
+        return [
+            id_ for id_ in own if id_ in self._paused or self._supervisor.is_held(process_name(id_))
+        ]
 
     def _is_stuck(self) -> bool:
         """Whether the run cannot advance until a learner returns."""
-        state, down = self._progress.state, self._down_learners()
-        if any(each.speed == IDLE_SPEED for each in state.live_learners):
+        state = self._progress.state
+        down = self._down_learners()
+        if any(learner.speed == IDLE_SPEED for learner in state.live_learners):
             return False  # a script has made its last step, so the run will close
-        idle = [each.id for each in state.live_learners if each.work and each.work.is_idle]
+        idle = [
+            learner.id for learner in state.live_learners if learner.work and learner.work.is_idle
+        ]
         expected = {*self._progress.live_learners, *self._size.learner_ids[: self._size.learners]}
         working = {id_ for id_ in expected - {*down, *idle} if not self._is_gone(id_)}
         can_begin = len({*state.learners, *working}) >= state.config.learners_min
@@ -225,7 +247,7 @@ class FaultInjector:
         return time.monotonic() - self._began_seconds
 
     async def _until(self, condition: Callable[[], bool], seconds_max: float = math.inf) -> bool:
-        """Returns False if the condition does not hold in time."""
+        """Polls until the condition holds. Returns False if it does not in time."""
         deadline_seconds = time.monotonic() + seconds_max
         while not condition() and time.monotonic() < deadline_seconds:
             await asyncio.sleep(FAULT_POLL_SECONDS)
@@ -233,6 +255,8 @@ class FaultInjector:
         return condition()
 
     def _note_due_faults(self) -> None:
-        state, due = self._progress.state, self._due_merges
+        """Remembers the merge at which each fault has become due, for `_is_late`."""
+        state = self._progress.state
+        due = self._due_merges
         while len(due) < len(self._faults) and self._faults[len(due)].is_due(state):
             due.append(state.step)

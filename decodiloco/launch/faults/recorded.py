@@ -28,29 +28,36 @@ from streams.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class RecordedFaults:
-    """`learners` are in the order of their first joins."""
+    """The faults of a tape, and its `learners` in the order of their first joins."""
 
     faults: tuple[Fault, ...]
     learners: tuple[str, ...]
 
     def for_learners(self, ids: Sequence[str]) -> tuple[Fault, ...]:
-        """With these ids as targets. Raises UsageError if they are too few."""
+        """The faults with these ids as targets. Raises UsageError if they are too few."""
         if len(self.learners) > len(ids):
             raise UsageError(
                 f"--faults: the tape has {len(self.learners)} learners, but this command starts "
                 f"{len(ids)}; pass --learners {len(self.learners)}"
             )
-        names = dict(zip(self.learners, ids, strict=False))
+        has_same_ids = set(self.learners) <= set(ids)
         # The first learner creates the run, so it cannot be a late one.
-        if set(self.learners) <= set(ids) and not {*ids[:1]} & {*late_joiners(self.faults)}:
-            names = {}
-        return tuple(replace(x, target=names.get(x.target, x.target)) for x in self.faults)
+        is_first_late = bool({*ids[:1]} & {*late_joiners(self.faults)})
+        if has_same_ids and not is_first_late:
+            return self.faults
+        new_ids = dict(zip(self.learners, ids, strict=False))
+        return tuple(
+            replace(fault, target=new_ids.get(fault.target, fault.target)) for fault in self.faults
+        )
 
 
 def read_faults(
     records: Iterable[Envelope], end: EndConfig | None, learners_expected: int = 1
 ) -> RecordedFaults:
-    """`end` and `learners_expected` are those that the run was created with, if that is known."""
+    """Finds the faults among a tape's records.
+
+    `end` and `learners_expected` are those that the run was created with, if that is known.
+    """
     reader = _FaultReader(end, learners_expected)
     for record in records:
         reader.read(record)
@@ -58,6 +65,8 @@ def read_faults(
 
 
 class _Place(NamedTuple):
+    """How far the run was at some record of its tape."""
+
     position: int = 0
     seconds: float = 0.0
     merge: int = 0
@@ -65,8 +74,18 @@ class _Place(NamedTuple):
     round_seconds: float = 0.0
 
 
+class _Found(NamedTuple):
+    """A fault, and where on the tape it happened."""
+
+    place: _Place
+    kind: FaultKind
+    target: str
+
+
 @dataclass(slots=True)
 class _Learner:
+    """What the tape has shown of a learner since its last join."""
+
     heard: _Place  # its last message
     tokens: int = 0
     is_down: bool = False
@@ -86,49 +105,57 @@ class _Learner:
 
 
 class _FaultReader:
+    """Collects faults from a tape's records, in one pass."""
+
     def __init__(self, end: EndConfig | None, learners_expected: int) -> None:
         self._end = end
         self._learners_expected = learners_expected
         self._place = _Place()
         self._closing_position: int | None = None
         self._learners: dict[str, _Learner] = {}
-        self._found: list[tuple[_Place, FaultKind, str]] = []
+        self._found: list[_Found] = []
         self._has_leader = False
 
     def read(self, record: Envelope) -> None:
+        """Takes the next record: advances the run's place, and notes a fault that it shows."""
         self._place = self._place._replace(position=record.position, seconds=record.time_seconds)
         match event := record.event:
             case events.RoundOpened(tokens=tokens, pace_seconds=seconds):
                 self._place = self._place._replace(tokens=tokens, round_seconds=seconds)
             case events.FragmentMerged():
                 self._place = self._place._replace(merge=event.step)
-            case events.SettingsChanged() if any(x.key.startswith("end.") for x in event.values):
-                self._end = None
+            case events.SettingsChanged() if any(
+                value.key.startswith("end.") for value in event.values
+            ):
+                self._end = None  # a length that has changed is no measure; see the closing
             case events.RunClosing() if self._closing_position is None:
                 self._closing_position = record.position
                 if self._end is None and event.reason != "asked":
                     self._end = EndConfig(tokens=max(1, self._place.tokens))
             case events.SyncerTookOver():
                 if self._has_leader:
-                    self._found.append((self._place, "kill", LEADER))
+                    self._found.append(_Found(self._place, "kill", LEADER))
                 self._has_leader = True
             case events.HardshipInjected() if event.speaker == SENDER:
                 self._on_injected(event)
             case events.LearnerJoined():
                 self._on_joined(event.learner)
-            case _ if (name := events.learner_of(event)) in self._learners:
-                self._on_event(str(name), event)
+            case _:
+                name = events.learner_of(event)
+                if name in self._learners:
+                    self._on_event(str(name), event)
 
     def finish(self) -> RecordedFaults:
+        """The faults before the run's closing, in order. A learner that stays lost was killed."""
         for name, learner in self._learners.items():
             if learner.is_lost and not learner.is_paused:
                 self._take_down(name, "kill", learner.heard)
         faults = []
-        before = None
-        for place, kind, target in sorted(self._found, key=lambda each: each[0].position):
+        previous = None
+        for place, kind, target in sorted(self._found, key=lambda found: found.place.position):
             if self._closing_position is not None and place.position > self._closing_position:
                 break
-            gap_seconds = max(0.0, place.seconds - (before or place).seconds)
+            gap_seconds = max(0.0, place.seconds - (previous or place).seconds)
             fault = Fault(
                 kind,
                 target,
@@ -138,35 +165,42 @@ class _FaultReader:
                 stays_down=kind in ("kill", "leave") and target != LEADER,
             )
             faults.append(fault)
-            before = place
+            previous = place
         return RecordedFaults(tuple(faults), tuple(self._learners))
 
     def _on_injected(self, event: events.HardshipInjected) -> None:
-        name, learner = event.target, self._learners.get(event.target)
+        """Notes a fault that has an event of its own. A target that is no learner is the syncer."""
+        name = event.target
+        learner = self._learners.get(event.target)
         match event.hardship:
             case "kill" if learner is None:
-                self._found.append((self._place, "kill", LEADER))
-                self._has_leader = False
+                self._found.append(_Found(self._place, "kill", LEADER))
+                self._has_leader = False  # so that the takeover is no second kill
             case "kill" | "leave" if learner is not None:
-                self._take_down(name, "kill" if event.hardship == "kill" else "leave", self._place)
+                kind: FaultKind = "kill" if event.hardship == "kill" else "leave"
+                self._take_down(name, kind, self._place)
             case "pause" | "resume" if learner is not None and not learner.is_down:
                 learner.is_paused = event.hardship == "pause"
                 if event.hardship == "resume":
                     learner.resumed_seconds = self._place.seconds
                 learner.is_lost = False
                 learner.heard = self._place
-                self._found.append((self._place, "pause" if learner.is_paused else "resume", name))
+                kind = "pause" if learner.is_paused else "resume"
+                self._found.append(_Found(self._place, kind, name))
 
     def _on_joined(self, name: str) -> None:
+        """Notes a second or a late join, and the kill before it if the learner had not left."""
         known = self._learners.get(name)
         if known is not None:
             self._take_down(name, "kill", known.heard)
         is_expected = len(self._learners) < self._learners_expected  # merges begin without it
-        if known is not None or (self._place.merge and not is_expected):
-            self._found.append((self._place, "join", name))
+        is_late = bool(self._place.merge) and not is_expected
+        if known is not None or is_late:
+            self._found.append(_Found(self._place, "join", name))
         self._learners[name] = _Learner(self._place, known.tokens if known else 0)
 
     def _on_event(self, name: str, event: events.Event) -> None:
+        """Follows a learner's silences, tokens and departure. A silence that ends was a pause."""
         learner = self._learners[name]
         if isinstance(event, events.LearnerLost) and event.reason == "silent":
             learner.is_lost = True
@@ -177,7 +211,8 @@ class _FaultReader:
             learner.tokens += gain
             self._place = self._place._replace(tokens=self._place.tokens + gain)
         if learner.is_lost and not learner.is_silence_explained:
-            self._found += [(learner.heard, "pause", name), (self._place, "resume", name)]
+            self._found.append(_Found(learner.heard, "pause", name))
+            self._found.append(_Found(self._place, "resume", name))
         learner.is_lost = False
         learner.heard = self._place
         if isinstance(event, events.LearnerLeft | events.LearnerLost):
@@ -186,4 +221,4 @@ class _FaultReader:
     def _take_down(self, name: str, kind: FaultKind, place: _Place) -> None:
         if not self._learners[name].is_down:
             self._learners[name].is_down = True
-            self._found.append((place, kind, name))
+            self._found.append(_Found(place, kind, name))

@@ -18,14 +18,18 @@ from decodiloco.protocol.state import RunState
 FaultKind = Literal["kill", "leave", "join", "pause", "resume"]
 """SIGKILL, SIGTERM, the return or late arrival of a learner, SIGSTOP and SIGCONT."""
 
-LEADER, ANY_LEARNER = "syncer", "learner"  # as targets; the latter is the live one with the last id
+LEADER = "syncer"  # as a target: the syncer that leads
+ANY_LEARNER = "learner"  # as a target: the live learner with the last id
 SENDER = "faults"  # of the events that record them
 _KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Its place is `fraction` of the run's length, or `merge` if either run has no length."""
+    """One thing that happens to one process.
+
+    Its place is `fraction` of the run's length, or `merge` if either run has no length.
+    """
 
     kind: FaultKind
     target: str
@@ -42,6 +46,7 @@ class Fault:
         return self.merge, self.fraction
 
     def is_due(self, state: RunState) -> bool:
+        """Whether the run has reached the fault's place."""
         done = progress(state.config.end, state.step, state.tokens)
         if done is None or self.fraction is None:
             return state.step >= self.merge
@@ -51,17 +56,19 @@ class Fault:
 def parse_kills(
     options: Sequence[str], end_merges: int | None, ids: Sequence[str]
 ) -> tuple[Fault, ...]:
-    """For `--kill learner@40`, `syncer@60` or `b@40`; `none` alone stands for no kill."""
+    """Parses `--kill learner@40`, `syncer@60` or `b@40`; `none` alone stands for no kill."""
     if list(options) == ["none"]:
         return ()
     kills = []
     targets = ANY_LEARNER, LEADER, *ids
     for text in options:
-        if (match := _KILL_PATTERN.fullmatch(text)) is None:
+        match = _KILL_PATTERN.fullmatch(text)
+        if match is None:
             raise ConfigInvalid(
                 f"--kill {text!r}: write it as learner@40, syncer@60 or an id, b@40"
             )
-        kill = Fault("kill", match[1], int(match[2]))
+        target, merge = match.groups()
+        kill = Fault("kill", target, int(merge))
         if end_merges is not None and kill.merge >= end_merges:
             raise ConfigInvalid(
                 f"--kill {text}: the run ends at merge {end_merges}; use an earlier one"
@@ -77,7 +84,10 @@ def parse_kills(
 def spot_faults(
     availability: Availability, ids: Sequence[str], elapsed_seconds: Callable[[], float]
 ) -> Iterator[Fault]:
-    """Endless unless the trace is constant. It skips spans that are over when their turn comes."""
+    """The joins and leaves that make the number of spot learners follow `availability`.
+
+    They are endless unless that is constant. Spans that are over when their turn comes are skipped.
+    """
     is_constant = len({round(count) for length, count in availability.spans if length}) == 1
     present = 0
     begin_seconds = 0.0
@@ -96,11 +106,13 @@ def spot_faults(
 
 
 def pending_faults(faults: Sequence[Fault], state: RunState) -> list[Fault]:
-    """A run that is continued does not get the faults whose place it has passed."""
+    """The faults that are still to come: a continued run may have passed some."""
     coming = [fault for fault in faults if not (state.step and fault.is_due(state))]
     firsts = {fault.target: fault for fault in reversed(coming)}
     # A new process is not paused.
-    return [x for x in coming if x.kind != "resume" or x is not firsts[x.target]]
+    return [
+        fault for fault in coming if fault.kind != "resume" or fault is not firsts[fault.target]
+    ]
 
 
 def late_joiners(faults: Sequence[Fault]) -> list[str]:

@@ -25,15 +25,22 @@ FOREIGN_MARKS = ("pyvenv.cfg", "conda-meta", "refs/heads", "nats/nats-server.log
 COPY_ADVICE = "set TMPDIR to a larger disk, or start in a folder without the run's saved files"
 
 # See landlock(7). The system calls have these numbers on every architecture.
-CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446
-RULESET_VERSION, RULE_PATH_BENEATH, SET_NO_NEW_PRIVS = 1, 1, 38
+CREATE_RULESET = 444
+ADD_RULE = 445
+RESTRICT_SELF = 446
+RULESET_VERSION = 1
+RULE_PATH_BENEATH = 1
+SET_NO_NEW_PRIVS = 38
 WRITE_RIGHTS = {1: 0x1FF2, 2: 0x3FF2, 3: 0x7FF2}  # by version: all but executing and reading
 FILE_RIGHTS = 0x4002  # writing and truncating
 OPEN_PATH = getattr(os, "O_PATH", 0)  # only Linux has it
 
 
 class FolderCopy:
-    """Keeps its copy in `root`, which is within the first of the `writable` folders."""
+    """A temporary copy of the working folder, outside which a command cannot write.
+
+    It is kept in `root`, which is within the first of the `writable` folders.
+    """
 
     def __init__(
         self, root: Path, command: Sequence[str], run_seconds: float, writable: Sequence[Path]
@@ -64,7 +71,7 @@ class FolderCopy:
         return self._ruleset is not None
 
     def enter(self) -> None:
-        """Call it in a new process, before the command. Raises OSError."""
+        """Moves a new process into the copy. Call it before the command. Raises OSError."""
         os.chdir(self._folder)
         if self._ruleset is not None:
             _restrict_process(self._ruleset)
@@ -85,12 +92,15 @@ class FolderCopy:
 
 
 def _changed_paths(folder: Path, since_seconds: float, skipped: Path) -> Iterator[Path]:
-    """Regular files and folders below `folder`; it follows no link."""
+    """The files and folders below `folder` that were modified since a Unix time.
+
+    It follows no link, and leaves out `skipped` and folders that are no script's output.
+    """
     with suppress(PermissionError, FileNotFoundError), os.scandir(folder) as entries:
         for entry in entries:
             path = Path(entry.path)
             if entry.is_dir(follow_symlinks=False):
-                if path == skipped or any(os.path.lexists(path / x) for x in FOREIGN_MARKS):
+                if path == skipped or any(os.path.lexists(path / mark) for mark in FOREIGN_MARKS):
                     continue
                 yield from _changed_paths(path, since_seconds, skipped)
             elif not entry.is_file(follow_symlinks=False):
@@ -100,6 +110,7 @@ def _changed_paths(folder: Path, since_seconds: float, skipped: Path) -> Iterato
 
 
 def _mirror(source: Path, target: Path, copied: set[Path]) -> None:
+    """Rebuilds `source` at `target`: real copies of the paths in `copied`, links to all others."""
     if source not in copied:
         target.symlink_to(source)
     elif source.is_dir():
@@ -107,7 +118,7 @@ def _mirror(source: Path, target: Path, copied: set[Path]) -> None:
         try:
             children = [*source.iterdir()]
         except PermissionError:  # such as /home on a shared machine
-            children = [path for path in copied if path.parent == source != path]
+            children = [path for path in copied if path.parent == source and path != source]
         for child in children:
             _mirror(child, target / child.name, copied)
     else:
@@ -115,20 +126,21 @@ def _mirror(source: Path, target: Path, copied: set[Path]) -> None:
 
 
 def _allow_only(writable: Iterable[Path]) -> int | None:
-    """A Landlock ruleset; None if this system has none."""
+    """A Landlock ruleset that allows writes only below these paths; None without Landlock."""
     if os.uname().sysname != "Linux":
         return None
-    call = ctypes.CDLL(None).syscall
-    if (version := call(CREATE_RULESET, None, 0, RULESET_VERSION)) < 1:
+    syscall = ctypes.CDLL(None).syscall
+    version = syscall(CREATE_RULESET, None, 0, RULESET_VERSION)
+    if version < 1:
         return None
     rights = WRITE_RIGHTS[min(version, max(WRITE_RIGHTS))]
-    ruleset: int = call(CREATE_RULESET, struct.pack("=Q", rights), struct.calcsize("=Q"), 0)
+    ruleset: int = syscall(CREATE_RULESET, struct.pack("=Q", rights), struct.calcsize("=Q"), 0)
     for path in writable:
         with suppress(OSError):  # a cache may not exist
-            opened = os.open(path, OPEN_PATH)
-            rule = struct.pack("=Qi", rights if path.is_dir() else rights & FILE_RIGHTS, opened)
-            call(ADD_RULE, ruleset, RULE_PATH_BENEATH, rule, 0)
-            os.close(opened)
+            descriptor = os.open(path, OPEN_PATH)
+            rule = struct.pack("=Qi", rights if path.is_dir() else rights & FILE_RIGHTS, descriptor)
+            syscall(ADD_RULE, ruleset, RULE_PATH_BENEATH, rule, 0)
+            os.close(descriptor)
     return ruleset
 
 

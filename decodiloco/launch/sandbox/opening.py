@@ -34,7 +34,10 @@ NO_LANDLOCK = (
 
 @dataclass(frozen=True, slots=True)
 class Sandbox:
-    """What one command writes stays for the next. `command` is the user's, as it must be here."""
+    """Runs commands whose writes stay in `files`, where the next command finds them.
+
+    `command` is the user's, with its paths as they must be here.
+    """
 
     files: Overlay | FolderCopy
     command: Sequence[str]
@@ -42,13 +45,13 @@ class Sandbox:
     def start(
         self, words: Sequence[str], variables: Mapping[str, str], **options: Any
     ) -> subprocess.Popen[bytes]:
-        """`options` are those of `subprocess.Popen`."""
+        """Starts a command in the sandbox. `options` are those of `subprocess.Popen`."""
         environment = {**os.environ, **self.files.variables, "WANDB_MODE": "disabled", **variables}
         with os_errors_as(TransientError, words[0], "check the command"):
             return subprocess.Popen(words, env=environment, preexec_fn=self.files.enter, **options)
 
     def run(self, variables: Mapping[str, str]) -> int:
-        """Returns the exit code. The command has this terminal, so a debugger works."""
+        """Runs the user's command on this terminal, so a debugger works. Returns its exit code."""
         # Ctrl-C reaches the command too, which may be at a debugger's prompt.
         handler = signal.signal(signal.SIGINT, lambda *_: None)
         try:
@@ -64,7 +67,10 @@ class Sandbox:
 def open_sandbox(
     command: Sequence[str], run_seconds: float, scratch: Path, notify: Notify
 ) -> Iterator[Sandbox]:
-    """`run_seconds` is the Unix time of the run's creation. It may write to all of `scratch`."""
+    """Yields an overlay sandbox if this system allows one, or else a copy of the folder.
+
+    `run_seconds` is the Unix time of the run's creation. The command may write to all of `scratch`.
+    """
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=scratch)))
         writable = [scratch, *_caches()]
@@ -79,7 +85,10 @@ def open_sandbox(
 
 
 def _caches() -> list[Path]:
-    """Those of libraries, which lock even what they only read, and would download it again."""
+    """The cache folders of libraries, which stay writable in a sandbox.
+
+    Libraries lock even what they only read, and would download it again.
+    """
     user_cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     caches = [user_cache / name for name in CACHES]
     for library, variable in HOME_VARIABLES.items():
@@ -91,7 +100,14 @@ def _caches() -> list[Path]:
     caches += Path(tempfile.gettempdir()).glob("torchinductor_*")
     existing = [cache.resolve() for cache in caches if cache.is_dir()]
     folder = Path.cwd()
-    apart = [x for x in existing if not (folder.is_relative_to(x) or x.is_relative_to(folder))]
+    # A cache that contains the working folder, or is within it, would expose the user's files.
+    apart = [
+        cache
+        for cache in existing
+        if not (folder.is_relative_to(cache) or cache.is_relative_to(folder))
+    ]
     # In the user's home folder, its caches are no files of the project.
-    apart += [x for x in existing if folder == Path.home() and x.is_relative_to(user_cache)]
+    apart += [
+        cache for cache in existing if folder == Path.home() and cache.is_relative_to(user_cache)
+    ]
     return [*apart, *Path(decodiloco.__file__).parent.resolve().rglob("__pycache__")]  # our kernels

@@ -46,7 +46,10 @@ class Mount(NamedTuple):
 
 
 class Overlay:
-    """Keeps all that it needs in `folder`. Writes below `writable` reach the real files."""
+    """A view of the whole file system whose changes are kept in `folder`.
+
+    Writes below `writable` reach the real files.
+    """
 
     def __init__(self, folder: Path, writable: Sequence[Path]) -> None:
         self.variables: dict[str, str] = {}
@@ -65,7 +68,7 @@ class Overlay:
             self._own_parents()
 
     def enter(self) -> None:
-        """Call it in a new process, before the command. Raises OSError."""
+        """Makes the view the root of a new process, before its command. Raises OSError."""
         is_privileged = self._unshare()
         self._mount("none", Path("/"), RECURSIVE | PRIVATE)
         for mount in self._mounts:
@@ -93,7 +96,9 @@ class Overlay:
         for mount in self._mounts:
             if mount.layer is not None:
                 upper = mount.layer / "upper"
-                files |= {mount.source / x.relative_to(upper): x for x in _files_below(upper)}
+                files |= {
+                    mount.source / path.relative_to(upper): path for path in _files_below(upper)
+                }
         return files
 
     def _below_root(self, path: Path) -> Path:
@@ -114,6 +119,7 @@ class Overlay:
                 self._add(next_folder)
 
     def _add(self, path: Path) -> None:
+        """Gives the new root one entry: as a link, a copy, a bind mount or an overlay."""
         target = self._below_root(path)
         mode = path.lstat().st_mode
         if stat.S_ISLNK(mode):
@@ -139,7 +145,10 @@ class Overlay:
         self._mounts.append(Mount(source, layer))
 
     def _own_parents(self) -> None:
-        """A user namespace cannot copy another user's folder to an upper layer, so we make them."""
+        """Creates the folders that this user may write in the upper layers, with their parents.
+
+        A user namespace cannot copy another user's folder to an upper layer.
+        """
         layers = {mount.source: mount.layer for mount in self._mounts if mount.layer}
         searched = [path for path in layers if path.parts[1] not in SYSTEM_FOLDERS]
         for folder in (self._working_folder, Path.home(), *_writable_below(searched)):
@@ -161,6 +170,7 @@ class Overlay:
         return False
 
     def _attach(self, mount: Mount, is_privileged: bool) -> None:
+        """Mounts an overlay, or binds its source, at that path below the new root."""
         target = self._below_root(mount.source)
         if mount.layer is not None:
             layers = mount.source, mount.layer / "upper", mount.layer / "work"
@@ -180,8 +190,14 @@ class Overlay:
 
 
 def open_overlay(folder: Path, writable: Sequence[Path]) -> Overlay | None:
-    """None if this system does not allow one, or the working folder would not be writable in it."""
-    if os.uname().sysname != "Linux" or (os.geteuid() and not _is_own(Path.cwd())):
+    """Builds an overlay, and tries it out.
+
+    None if this system does not allow one, or the working folder would not be writable in it.
+    """
+    if os.uname().sysname != "Linux":
+        return None
+    is_root = os.geteuid() == 0
+    if not (is_root or _is_own(Path.cwd())):
         return None
     try:
         overlay = Overlay(folder, writable)
@@ -200,7 +216,7 @@ def _check(status: int) -> None:
 
 def _mount_points() -> Iterator[Path]:
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        escaped = line.split()[4]
+        escaped = line.split()[4]  # see proc_pid_mountinfo(5); a space is written as \040
         path = re.sub(rb"\\([0-7]{3})", lambda found: bytes([int(found[1], 8)]), escaped)
         yield Path(os.fsdecode(path))
 
@@ -226,7 +242,7 @@ def _writable_below(tops: Sequence[Path]) -> Iterator[Path]:
 
 
 def _files_below(folder: Path) -> Iterator[Path]:
-    """Regular ones: an upper layer marks a deleted file by a device."""
+    """The regular files below a folder. An upper layer marks a deleted file by a device."""
     for parent, _, names in folder.walk():
         paths = (parent / name for name in names)
         yield from (path for path in paths if path.is_file(follow_symlinks=False))

@@ -12,13 +12,12 @@ from decodiloco.config.resolving import folder_differences
 from decodiloco.errors import ConfigDiffers, ConfigInvalid
 from decodiloco.launch.config import explicit_settings, to_toml
 from decodiloco.launch.demo import LEARNERS, STEPS, DemoOptions, demo_config, plan_kills, run_name
+from decodiloco.launch.embedded_server import is_reachable, needs_embedded_server
 from decodiloco.launch.faults.schedule import Fault, find_target
 from decodiloco.launch.folder import (
     SUMMARY_KEYS,
     check_same_run,
     existing_summary,
-    is_reachable,
-    needs_embedded_server,
     write_config,
     write_summary,
 )

@@ -9,7 +9,8 @@ from decodiloco.health.incidents import find_incidents
 from decodiloco.health.learner_spikes import LearnerSpikeDetector
 from decodiloco.health.loss_spikes import LossSpike
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.summary import summarize, summary_lines
+from decodiloco.launch.summary import summarize
+from decodiloco.launch.summary_text import summary_lines
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.store.backends.memory import MemoryStore

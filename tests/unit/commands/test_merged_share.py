@@ -8,7 +8,8 @@ from decodiloco.health.activity import RunActivity
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import explained
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.summary import summarize, summary_lines
+from decodiloco.launch.summary import summarize
+from decodiloco.launch.summary_text import summary_lines
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.monitor.status.watch import format_report

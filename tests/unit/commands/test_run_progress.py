@@ -9,9 +9,11 @@ import pytest
 from rich.console import Console
 
 from decodiloco.config.settings import EndConfig
-from decodiloco.launch.display import Display, progress_line, render_screen
+from decodiloco.launch.display import Display
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.summary import _later_end, next_commands, summarize, summary_lines
+from decodiloco.launch.status_screen import progress_line, render_screen
+from decodiloco.launch.summary import _later_end, summarize
+from decodiloco.launch.summary_text import next_commands, summary_lines
 from decodiloco.monitor.status.describe import describe
 from decodiloco.process.logs import diverted_logging
 from streams.codec import make_envelope

@@ -10,7 +10,8 @@ from decodiloco.health.token_rate import shown_progress
 from decodiloco.launch.display import Display
 from decodiloco.launch.learner_view import LearnerView
 from decodiloco.launch.narration import event_text, lag_text, status_line, warning_text
-from decodiloco.launch.summary import summarize, summary_lines
+from decodiloco.launch.summary import summarize
+from decodiloco.launch.summary_text import summary_lines
 from decodiloco.monitor.status.describe import describe, describe_for_script
 from streams.codec import encode_envelope, make_envelope
 from streams.heartbeats import Heartbeat

@@ -4,7 +4,8 @@ import pytest
 
 from decodiloco.launch.placement import VISIBLE_GPUS, shares_device
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.summary import summarize, summary_lines
+from decodiloco.launch.summary import summarize
+from decodiloco.launch.summary_text import summary_lines
 from streams.event_parts import ScriptWork
 from tests.support.builders import closed, closing, digest, evaluated
 from tests.support.syncer_driver import SyncerDriver

@@ -13,7 +13,8 @@ import psutil
 import pytest
 
 from decodiloco.launch import supervisor as supervisor_module
-from decodiloco.launch.logs import rotate_logs, warnings_in
+from decodiloco.launch.log_rotation import rotate_logs
+from decodiloco.launch.logs import warnings_in
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
 

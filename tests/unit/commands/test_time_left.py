@@ -6,8 +6,8 @@ import pytest
 
 from decodiloco.config.settings import EndConfig
 from decodiloco.health.token_rate import seconds_left
-from decodiloco.launch.display import progress_line
 from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.status_screen import progress_line
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.training.trainer import time_left_field
