@@ -19,7 +19,10 @@ SCHEDULES = {
 
 
 def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> None:
-    """Call it before `train`. What the trainer does after each epoch, it does every few steps."""
+    """Shortens a `transformers.Trainer`, and adds a callback that tells a `Trial` of its steps.
+
+    Call it before `train`. What the trainer does after each epoch, it then does every few steps.
+    """
     from transformers import TrainerCallback
 
     if not is_shared:
@@ -27,11 +30,11 @@ def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> 
     args = trainer.args
     args.max_steps = min(STEPS, args.max_steps) if args.max_steps > 0 else STEPS
     args.push_to_hub = False
-    for by, period in SCHEDULES.items():
-        strategy = getattr(args, by)
+    for strategy_name, period_name in SCHEDULES.items():
+        strategy = getattr(args, strategy_name)
         if strategy in ("epoch", "steps"):
-            setattr(args, by, type(strategy)("steps"))
-            setattr(args, period, PERIOD)
+            setattr(args, strategy_name, type(strategy)("steps"))
+            setattr(args, period_name, PERIOD)
 
     class Hooks(TrainerCallback):  # type: ignore[misc]  # mypy skips this extra
         def on_train_begin(self, *_: Any, **given: Any) -> None:
@@ -39,11 +42,11 @@ def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> 
             trained = UserModel(trainer.model, optimizers, registered=state)
             self.steps = _TrainerSteps(trained, trainer.callback_handler.callbacks)
 
-        def on_step_begin(self, args: Any, at: Any, *_: Any, **given: Any) -> None:
-            self.steps.begin(at.global_step, at.max_steps)
+        def on_step_begin(self, args: Any, trainer_state: Any, *_: Any, **given: Any) -> None:
+            self.steps.begin(trainer_state.global_step, trainer_state.max_steps)
 
-        def on_optimizer_step(self, args: Any, at: Any, *_: Any, **given: Any) -> None:
-            self.steps.note(at.global_step + 1)
+        def on_optimizer_step(self, args: Any, trainer_state: Any, *_: Any, **given: Any) -> None:
+            self.steps.note(trainer_state.global_step + 1)
 
         def on_evaluate(self, *_: Any, **given: Any) -> None:
             if hasattr(self, "steps"):
@@ -58,26 +61,31 @@ def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> 
 def check_lightning(
     trainer: Any, kinds: Any, is_shared: bool, trained: Callable[[], UserModel]
 ) -> None:
-    """Call it in `setup`. `kinds` is the module of Lightning's callbacks."""
+    """Shortens a Lightning trainer, and adds a callback that tells a `Trial` of its steps.
+
+    Call it in `setup`. `kinds` is the module of Lightning's callbacks.
+    """
     if not is_shared:
         raise UsageError(CANNOT_RUN_ALONE)
     _shorten_lightning(trainer, kinds)
-    started: list[_TrainerSteps] = []
+    steps: _TrainerSteps | None = None  # from the first batch on, when the optimizers exist
 
     def on_batch_start(*_: Any) -> None:
-        if not started:
-            started.append(_TrainerSteps(trained(), trainer.callbacks))
-        started[0].begin(trainer.global_step, trainer.estimated_stepping_batches)
+        nonlocal steps
+        if steps is None:
+            steps = _TrainerSteps(trained(), trainer.callbacks)
+        steps.begin(trainer.global_step, trainer.estimated_stepping_batches)
 
     def before_step(*_: Any) -> None:
-        started[0].note(trainer.global_step + 1)
+        assert steps is not None
+        steps.note(trainer.global_step + 1)
 
     def on_validation_end(*_: Any) -> None:
-        for steps in started:
+        if steps is not None:
             steps.trial.note_evaluation()
 
     def on_end(*_: Any) -> None:
-        for steps in started:
+        if steps is not None:
             steps.trial.end_loop(is_complete=True)
 
     hooks = kinds.LambdaCallback(
@@ -90,17 +98,18 @@ def check_lightning(
 
 
 def _shorten_lightning(trainer: Any, kinds: Any) -> None:
+    """Limits the trainer to a few short epochs, with a validation after each."""
     loop = trainer.fit_loop
     epochs = min(EPOCHS, loop.max_epochs) if (loop.max_epochs or 0) > 0 else EPOCHS
     batches = math.ceil(STEPS / epochs) * trainer.accumulate_grad_batches
     loop.max_epochs = epochs
-    loop.min_epochs = loop.min_epochs and min(epochs, loop.min_epochs)
+    if loop.min_epochs:
+        loop.min_epochs = min(epochs, loop.min_epochs)
     if loop.max_steps > STEPS:
         loop.epoch_loop.max_steps = STEPS
-    is_lower = (
-        isinstance(trainer.limit_train_batches, int) and trainer.limit_train_batches < batches
-    )
-    if not is_lower:
+    limit = trainer.limit_train_batches  # a float is a fraction of the loader
+    is_short_enough = isinstance(limit, int) and limit < batches
+    if not is_short_enough:
         trainer.limit_train_batches = batches
     trainer.check_val_every_n_epoch = 1
     trainer.val_check_interval = 1.0
@@ -114,15 +123,15 @@ class _TrainerSteps:
 
     def __init__(self, trained: UserModel, callbacks: list[Any]) -> None:
         self.trial = Trial(trained, is_trainer=True)
-        self._roots = {type(each).__name__: each for each in callbacks}
+        self._roots = {type(callback).__name__: callback for callback in callbacks}
         self._roots[type(trained.module).__name__] = trained.module
-        self._paced = -1
+        self._paced_step = -1
 
     def begin(self, step: int, steps: float) -> None:
-        """Before each batch."""
+        """Tells the trial that a batch of this step begins, of `steps` in all."""
         self.trial.begin_loop(step, self._roots)
-        if step > self._paced:
-            self._paced = step
+        if step > self._paced_step:
+            self._paced_step = step
             self.trial.pace(step, min(STEPS, steps))
 
     def note(self, number: int) -> None:

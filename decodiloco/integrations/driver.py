@@ -90,7 +90,8 @@ class TrainerDriver:
         self.leave: LeaveReason | None = None  # for the next report
         self.policy: SharedLength | None = None  # if the trainer counts the script's steps
         self._shared: SharedLength | None = None  # also if it does not
-        self._config, self._learner = config, learner
+        self._config = config
+        self._learner = learner
         self._score = ""  # the metric that is recorded in place of a loss
         self._new_epoch: int | None = None  # until its first batch
         if self.phase is not Phase.ALONE:
@@ -133,27 +134,38 @@ class TrainerDriver:
         return min(progress * self.session.length.epochs, self.epochs_max)
 
     def has_had_all_epochs(self, done: int) -> bool:
-        """Of a shared length. It is true before the last step if the script cuts epochs short."""
+        """Whether `done` epochs are all of a shared length.
+
+        It is true before the last step if the script cuts epochs short.
+        """
         if self.has_cuts:
             return done >= self.epochs_max
         length = self.session.length
-        return bool(length.batches) and done >= length.epochs and not self.is_stretched
+        if not length.batches:  # a stream has no epochs
+            return False
+        return done >= length.epochs and not self.is_stretched
 
     def run_alone(self, trained: UserModel) -> Session:
-        """A session that shows the progress which the adapter gives to `alone.advance`."""
+        """A session without a run, which shows the progress given to `alone.advance`."""
         self.alone = AloneMember(trained.optimizers, ScriptLength())
         return Session(trained, OwnLength(self.alone))
 
     def follow(self, schedulers: Sequence[Any]) -> None:
-        """Call it before a checkpoint is loaded into them."""
+        """Lets these schedulers follow a shared length. Call it before they load a checkpoint."""
         if self.is_shared:
-            self.schedules = {each: FollowedSchedule(each) for each in followable(schedulers)}
+            self.schedules = {
+                scheduler: FollowedSchedule(scheduler) for scheduler in followable(schedulers)
+            }
 
     def prepare(self, trainer: Any, progress: TrainerProgress) -> None:
-        """Raises UsageError for state that cannot come back after a restart."""
+        """Starts a training, and warns of an untested version of the trainer's package.
+
+        Raises UsageError for state that cannot come back after a restart.
+        """
         self._move("prepare")
         self.exits.callback(setattr, self, "phase", Phase.IDLE)
-        self.progress, self.leave = progress, None
+        self.progress = progress
+        self.leave = None
         for package in TESTED_VERSIONS:
             if comes_from(trainer, package):
                 _warn_if_untested(package, sys.modules[package].__version__)
@@ -167,16 +179,18 @@ class TrainerDriver:
         defaults: Mapping[str, Any] | None = None,
         score: str = "",
     ) -> Session:
-        """`measure` and `defaults` serve a shared length; see `join_script`.
+        """Joins the run, which it creates if necessary, and reads the trainer's cursor.
 
-        `score` names the greater-is-better metric by which the trainer picks its best model.
+        `measure` and `defaults` serve a shared length; see `join_script`. `score` names the
+        greater-is-better metric by which the trainer picks its best model.
         """
 
-        def sums() -> list[float]:
+        def weight_sums() -> list[float]:
+            """Of a checkpoint's weights, to see whether the join replaces them."""
             tensors = trained.module.parameters() if has_checkpoint else ()
-            return [float(local_tensor(each).detach().float().sum()) for each in tensors]
+            return [float(local_tensor(tensor).detach().float().sum()) for tensor in tensors]
 
-        before = sums()
+        sums_before = weight_sums()
         if self._config is None:
             if score:
                 defaults = {**(defaults or {}), "evaluates_reward": True}
@@ -191,11 +205,14 @@ class TrainerDriver:
             self.policy = policy if _counts_script_steps(policy, length) else None
         else:
             open_run(self._config, trained.module, exist_ok=True)
-            given = trained.module, trained.optimizers
-            session = join(self._config, self._learner, *given, state=trained.registered)
+            module = trained.module
+            optimizers = trained.optimizers
+            session = join(
+                self._config, self._learner, module, optimizers, state=trained.registered
+            )
         self.session = self.exits.enter_context(session)
         self._move("join")
-        if sums() != before:
+        if weight_sums() != sums_before:
             warn(
                 "training continues from the run's weights, not from those of the trainer's "
                 "checkpoint; to train those, create a new run"
@@ -214,24 +231,30 @@ class TrainerDriver:
         for optimizer in optimizers:
             self.exits.enter_context(optimizer.register_step_post_hook(after_step))
 
-    def resume(self, at: TrainerCounters, checkpoint_steps: int) -> TrainerCounters:
+    def resume(self, counters: TrainerCounters, checkpoint_steps: int) -> TrainerCounters:
         """Restores the cursor's state, and returns where to go on. The run picks a shared epoch."""
         self._move("resume")
         self.progress.restore()
         if not self.is_shared:
-            return at
+            return counters
         self.session.warn_if_resumed(checkpoint_steps)
-        return at._replace(epochs=0, batches=0)
+        return counters._replace(epochs=0, batches=0)
 
     def resume_steps(self, own: int, periods: Sequence[int | None]) -> int:
-        """The steps that count as done. It evaluates or saves at the multiples of `periods`."""
+        """The `global_step` at which the trainer resumes: the run's, or else its `own`.
+
+        The trainer evaluates or saves at the multiples of `periods`.
+        """
         if self.policy is None:
             return own
         marked = tuple(int(period) for period in periods if period)
         return self.policy.tracker.send(events.Resumed(marked, self.policy.hear())).step
 
     def begin(self, restores: bool) -> None:
-        """After the trainer's start hooks. With `restores`, what they did to state is undone."""
+        """Starts to train, after the trainer's start hooks.
+
+        With `restores`, what those hooks did to the restored state is undone.
+        """
         self._move("begin")
         if self._shared is not None:
             self.exits.enter_context(self._shared.stages.training())
@@ -245,19 +268,21 @@ class TrainerDriver:
         return self._new_epoch
 
     def begin_epoch(self, done: int) -> int:
-        """Returns the script's epoch, from 0. `done` epochs are behind this learner."""
-        if (shared := self._epoch_policy) is None:
+        """Begins an epoch after `done` of this learner's. Returns the script's epoch, from 0."""
+        shared = self._epoch_policy
+        if shared is None:
             return self.session.next_epoch(done)
         position = shared.tracker.send(events.EpochBegun())
         shared.report.note_counts(position, reads_ahead=False, totals=())
         return min(position.epoch, self.epochs_max - 1)
 
     def end_epoch(self, is_cut: bool) -> None:
-        """Call it before the epoch's last evaluation and save, which may need the final model.
+        """Ends an epoch, which `is_cut` if the script has left it before its last batch.
 
-        The epoch `is_cut` if the script has left it before its last batch.
+        Call it before the epoch's last evaluation and save, which may need the final model.
         """
-        if (shared := self._epoch_policy) is None:
+        shared = self._epoch_policy
+        if shared is None:
             return
         position = shared.tracker.send(events.EpochEnded(is_cut))
         if is_cut:
@@ -273,10 +298,13 @@ class TrainerDriver:
             self.finish()
 
     def before_batch(self) -> None:
+        """Returns to training, and moves each followed schedule to the run's progress."""
         self._move("before_batch")
         self.session.resume_training(self._new_epoch is not None)
         shared = self._shared
-        is_placed = bool(shared and shared.position.total and shared.position.is_as_alone)
+        position = shared.position if shared else None
+        # Then the trainer steps its schedulers as it does alone, so they are in the right place.
+        is_placed = bool(position is not None and position.total and position.is_as_alone)
         for schedule in self.schedules.values():
             if self._new_epoch is not None and self.session.length.batches:
                 schedule.begin_epoch(self._new_epoch, is_placed)
@@ -284,41 +312,47 @@ class TrainerDriver:
         self._new_epoch = None
 
     def after_batch(self) -> None:
-        """For schedulers that the script steps by hand."""
-        for schedule in self.schedules.values() if self.session.length.batches else ():
-            schedule.observe(self.session.length.batches, self.session.progress)
+        """Lets the schedules notice schedulers that the script steps by hand."""
+        if epoch_batches := self.session.length.batches:
+            for schedule in self.schedules.values():
+                schedule.observe(epoch_batches, self.session.progress)
 
     def note_step(self) -> None:
         self._move("note_step")
 
     def skip_step(self) -> None:
-        """A step that a gradient scaler skips counts, as it does alone."""
+        """Counts a step that a gradient scaler has skipped, as the trainer does alone."""
         if self._shared is not None:
             self._shared.skip_step()
             if self._shared.position.is_over:
                 self.finish()
 
     def finish(self) -> None:
-        """When the trainer stops. With a shared length, it waits for the final model."""
+        """Waits for the final model when a trainer with a shared length stops."""
         if self._shared is not None and self.has_joined:
             self.session.finish()
 
-    def report(self, tokens: int, loss: Loss, steps: int, data: Any, at: TrainerCounters) -> None:
+    def report(
+        self, tokens: int, loss: Loss, steps: int, data: Any, counters: TrainerCounters
+    ) -> None:
         """Sends step number `steps`, with a cursor of the data's cursor and the trainer's state."""
         self._move("report")
         self.progress.steps = steps
-        self.session.step(tokens, loss, self.progress.cursor(data, at), self.leave)
+        self.session.step(tokens, loss, self.progress.cursor(data, counters), self.leave)
 
     def merged_weights(self) -> AbstractContextManager[Any]:
-        """For evaluations and checkpoints. With its own length, a trainer keeps its own weights."""
+        """A block for evaluations and checkpoints. Only a shared length gets merged weights."""
         return self.session.merged_weights() if self.is_shared else nullcontext()
 
     def report_loss(self, metrics: Mapping[str, Any], usual: str) -> None:
-        """In `merged_weights`: the score, the metric `usual`, or the shortest named as a loss."""
+        """Reports the score, the metric `usual`, or else the shortest one named as a loss.
+
+        Call it within `merged_weights`.
+        """
         if not self.is_shared:
             return
         name = self._score or usual
-        losses = [] if self._score else [each for each in metrics if "loss" in each.lower()]
+        losses = [] if self._score else [metric for metric in metrics if "loss" in metric.lower()]
         key = name if name in metrics else min(losses, key=len, default=None)
         if key is None:
             warn(f"the run gets no validation loss: the evaluation has no metric like {name}")
@@ -330,15 +364,21 @@ class TrainerDriver:
     def _epoch_policy(self) -> SharedLength | None:
         """The policy whose position follows the trainer's epochs, if there is one."""
         shared = self._shared
-        return shared if shared and shared.is_as_script and shared.position.total else None
+        if shared is None:
+            return None
+        return shared if shared.is_as_script and shared.position.total else None
 
     def _progress_of(self, schedule: FollowedSchedule) -> float:
-        """After a cut, the epochs are ahead of the steps, and may be more than were planned."""
-        if not (self._shared and self.has_cuts and schedule in self.epoch_periods):
+        """How far this schedule should be, from 0 to 1: usually as far as the run.
+
+        One that goes by epochs follows those after a cut. They are then ahead of the steps, and may
+        be more than were planned.
+        """
+        goes_by_cut_epochs = self.has_cuts and schedule in self.epoch_periods
+        if self._shared is None or not goes_by_cut_epochs:
             return self.session.progress
-        count = (
-            min(self._shared.position.epoch, self.epochs_max - 1) // self.epoch_periods[schedule]
-        )
+        epoch = min(self._shared.position.epoch, self.epochs_max - 1)
+        count = epoch // self.epoch_periods[schedule]
         schedule.total = max(schedule.total, count + 1)
         return count / schedule.total
 
@@ -355,12 +395,14 @@ def _counts_script_steps(policy: SharedLength, measured: ScriptLength) -> bool:
 
 
 def comes_from(trainer: Any, package: str) -> bool:
+    """Whether the trainer's class, or one of its bases, is from this package."""
     return any(kind.__module__.startswith(f"{package}.") for kind in type(trainer).__mro__)
 
 
 def has_stopped(callback: Any, waited: int, patience: int) -> bool:
     """Whether early stopping had ended an earlier incarnation. It would act only an epoch later."""
-    if has_waited := waited >= max(1, patience):
+    has_waited = waited >= max(1, patience)
+    if has_waited:
         name = type(callback).__name__
         warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it continue")
     return has_waited
@@ -369,8 +411,10 @@ def has_stopped(callback: Any, waited: int, patience: int) -> bool:
 @cache
 def _warn_if_untested(package: str, version: str) -> None:
     first, last = TESTED_VERSIONS[package]
-    if not first <= tuple(map(int, re.findall(r"\d+", version)[:2])) <= last:
+    minor_version = tuple(map(int, re.findall(r"\d+", version)[:2]))
+    if not first <= minor_version <= last:
+        tested = " to ".join(f"{major}.{minor}" for major, minor in (first, last))
         warn(
-            f"{package} {version} is outside the tested versions, {first[0]}.{first[1]} to "
-            f"{last[0]}.{last[1]}; if restarts, evaluations or checkpoints fail, use one of those"
+            f"{package} {version} is outside the tested versions, {tested}; if restarts, "
+            "evaluations or checkpoints fail, use one of those"
         )

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import sys
-from collections import ChainMap, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
@@ -24,6 +24,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from decodiloco.config import Config
 from decodiloco.errors import warn
 from decodiloco.integrations.driver import Phase, TrainerDriver, comes_from, has_stopped
+from decodiloco.integrations.lightning_callbacks import name_beside, state_of, why_not_resumable
 from decodiloco.integrations.lightning_counters import (
     DividedSteps,
     epoch_length,
@@ -33,13 +34,14 @@ from decodiloco.integrations.lightning_counters import (
     set_steps,
     write_counters,
 )
+from decodiloco.integrations.lightning_data import BatchFeed
 from decodiloco.integrations.lightning_loggers import silence_sibling_loggers
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
 from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
 from decodiloco.session.alone import LateLoader
-from decodiloco.session.data.data_order import DataSource, ResumableBatches
+from decodiloco.session.data.data_order import DataSource
 from decodiloco.session.data.length import measure_data, tokens_in
 from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.parts import ScriptBatch
@@ -98,7 +100,8 @@ class LightningLearner(_EitherCallback):
         self.not_resumed: set[str] = set()
         self.state: dict[str, Any] = {}  # as for `decodiloco.join`
         self._driver = TrainerDriver(config, learner)
-        self._model, self._count_tokens = model, count_tokens
+        self._model = model
+        self._count_tokens = count_tokens
         self._trainer: Any = None
         self._feed: BatchFeed | None = None
         self._monitored: dict[str, float] = {}  # the metrics that schedulers and callbacks read
@@ -112,6 +115,7 @@ class LightningLearner(_EitherCallback):
         return self._feed
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        """Remembers the trainer. Under `up --check`, also shortens its training."""
         self._trainer = trainer
         if Launch.read().check and stage == "fit":
             from decodiloco.integrations.checked_trainers import check_lightning
@@ -120,43 +124,28 @@ class LightningLearner(_EitherCallback):
             check_lightning(trainer, kinds, self._driver.is_shared, self._trained)
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
-        driver, callbacks = self._driver, _import(trainer, "callbacks")
+        """Checks that all state can be resumed, wraps Lightning's loops, and joins if it can.
+
+        With a checkpoint to load, the join comes later.
+        """
+        driver = self._driver
+        callbacks = _import(trainer, "callbacks")
         self._divided = DividedSteps()
         if driver.phase is Phase.ALONE:
             self.session = driver.run_alone(self._trained())
             return
         driver.exits.close()  # an earlier fit may have failed before our `on_exception`
-        schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
-        held = [each for each in vars(module).values() if isinstance(each, LRScheduler)]
-        schedulers += [each for each in held if each not in schedulers]  # stepped by hand
+        schedulers = _schedulers_of(trainer, module)
         parts = [StatePart("callback_metrics", lambda: self._monitored, self._load_monitored)]
-        parts += [_state_of(each, callbacks) for each in trainer.callbacks]
+        parts += [state_of(callback, callbacks) for callback in trainer.callbacks]
         schedule = Schedule(trainer.optimizers, schedulers)
         progress = TrainerProgress(schedule, parts, self.not_resumed)
-        for each in trainer.callbacks:
-            if why := _why_not_resumable(each, callbacks):
-                progress.refuse(type(each).__name__, why)
+        for callback in trainer.callbacks:
+            if why := why_not_resumable(callback, callbacks):
+                progress.refuse(type(callback).__name__, why)
         driver.prepare(trainer, progress)
         driver.follow(schedulers)
-        fit, batches = trainer.fit_loop, trainer.fit_loop.epoch_loop
-        # No hook runs between the loading of a checkpoint and the loop's test of its counters,
-        self._wrap(fit, "run", self._run)
-        # between the reset of the batch counter and its first use,
-        self._wrap(batches, "reset", self._begin_batches)
-        # or after the plateau schedulers of a step and of an epoch.
-        self._wrap(batches, "on_advance_end", self._after_batch)
-        self._wrap(fit, "on_advance_end", self._after_batches)
-        if driver.is_shared:
-            # No hook can replace the loader that was passed to `fit`.
-            self._wrap(fit._data_source, "dataloader", self._load)
-            # No attribute demands a validation now, whatever `val_check_interval` is.
-            self._wrap(batches, "_should_check_val_fx", self._is_validation_due)
-            # Hooks get the metrics of training and validation mixed, and none follows the last one.
-            self._wrap(batches.val_loop, "run", self._validate)
-            # `on_save_checkpoint` comes too late; `trainer.save_checkpoint` may run within a step.
-            for each in trainer.checkpoint_callbacks:
-                if isinstance(each, callbacks.ModelCheckpoint):
-                    self._wrap(each, "_save_checkpoint", self._save)
+        self._wrap_loops(trainer)
         if not (trainer.ckpt_path or trainer.strategy.restore_checkpoint_after_setup):
             self._join()
 
@@ -164,6 +153,7 @@ class LightningLearner(_EitherCallback):
         self._join()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        """Takes the batch's data cursor, and lets the schedules follow the run."""
         if self._driver.has_joined:
             self._global_step = trainer.global_step
             self._is_in_batch = True
@@ -172,12 +162,15 @@ class LightningLearner(_EitherCallback):
             self._driver.before_batch()
 
     def on_before_backward(self, trainer: Any, module: Any, loss: torch.Tensor) -> None:
-        if (scale := self._divided.scale) != 1:
+        """Scales the gradient up, since Lightning divides by the batches of all learners."""
+        scale = self._divided.scale
+        if scale != 1:
             loss.register_hook(partial(torch.mul, other=scale))  # type: ignore[no-untyped-call]  # torch
 
     def on_train_batch_end(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int
     ) -> None:
+        """Counts the batch's tokens and loss. After a step, moves the trainer on with the run."""
         driver = self._driver
         if driver.phase is Phase.ALONE:
             batches = trainer.num_training_batches * trainer.max_epochs  # negative without an end
@@ -206,10 +199,13 @@ class LightningLearner(_EitherCallback):
             self._allow_a_step()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
-        """An epoch may end, and read these metrics, before the next validation."""
+        """Keeps the metrics that schedulers and callbacks monitor, for the cursor.
+
+        After a restart, an epoch may end and read them before the next validation.
+        """
         if self._driver.has_joined and not trainer.sanity_checking:
             readers = (*trainer.lr_scheduler_configs, *trainer.callbacks)
-            names = [getattr(each, "monitor", None) for each in readers]
+            names = [getattr(reader, "monitor", None) for reader in readers]
             metrics = trainer.callback_metrics.items()
             self._monitored = {name: float(value) for name, value in metrics if name in names}
 
@@ -220,18 +216,43 @@ class LightningLearner(_EitherCallback):
     on_fit_end = on_train_end  # the only call if there is nothing to train
 
     def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
+        """Leaves the run: as preempted after SIGTERM, and otherwise with the error."""
         with self._driver.exits.pop_all() as exits:
             if trainer.received_sigterm and self._driver.has_joined:
                 self._report()
                 self.session.leave("preempted")
             exits.__exit__(type(error), error, error.__traceback__)
 
+    def _wrap_loops(self, trainer: Any) -> None:
+        """Wraps the methods of Lightning's loops for which it has no hook."""
+        fit = trainer.fit_loop
+        batches = fit.epoch_loop
+        # No hook runs between the loading of a checkpoint and the loop's test of its counters,
+        self._wrap(fit, "run", self._run)
+        # between the reset of the batch counter and its first use,
+        self._wrap(batches, "reset", self._begin_batches)
+        # or after the plateau schedulers of a step and of an epoch.
+        self._wrap(batches, "on_advance_end", self._after_batch)
+        self._wrap(fit, "on_advance_end", self._after_batches)
+        if not self._driver.is_shared:
+            return
+        # No hook can replace the loader that was passed to `fit`.
+        self._wrap(fit._data_source, "dataloader", self._load)
+        # No attribute demands a validation now, whatever `val_check_interval` is.
+        self._wrap(batches, "_should_check_val_fx", self._is_validation_due)
+        # Hooks get the metrics of training and validation mixed, and none follows the last one.
+        self._wrap(batches.val_loop, "run", self._validate)
+        # `on_save_checkpoint` comes too late; `trainer.save_checkpoint` may run within a step.
+        for callback in _model_checkpoints(trainer):
+            self._wrap(callback, "_save_checkpoint", self._save)
+
     def _wrap(self, loop: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Until the training ends, calls `wrapper(method, ...)` in place of this method."""
         method = getattr(loop, name)
 
         def wrapped(*args: Any, **kwargs: Any) -> Any:
             is_tuning = self not in self._trainer.callbacks  # a tuner hides the callbacks
-            return (method if is_tuning else partial(wrapper, method))(*args, **kwargs)
+            return method(*args, **kwargs) if is_tuning else wrapper(method, *args, **kwargs)
 
         setattr(loop, name, wrapped)
         self._driver.exits.callback(delattr, loop, name)
@@ -241,16 +262,23 @@ class LightningLearner(_EitherCallback):
         return UserModel(model, as_optimizers(self._trainer.optimizers), registered=self.state)
 
     def _join(self) -> None:
-        """As early as the checkpoint is loaded, so that a sanity check sees the run's weights."""
-        trainer, driver = self._trainer, self._driver
+        """Joins the run, unless that is done.
+
+        It is called as soon as the checkpoint is loaded, so that a sanity check sees the run's
+        weights.
+        """
+        trainer = self._trainer
+        driver = self._driver
         if driver.phase is Phase.PREPARED:
-            is_tuners = Path(trainer.ckpt_path or "").name.startswith(".")
+            is_tuners = Path(trainer.ckpt_path or "").name.startswith(".")  # as .lr_find_*.ckpt
             has_checkpoint = bool(trainer.ckpt_path) and not is_tuners
             self.session = driver.join(self._trained(), self._measure, has_checkpoint)
-            self._cursor, self._pending = driver.progress.data, MicroBatches()
+            self._cursor = driver.progress.data
+            self._pending = MicroBatches()
             driver.watch(trainer.optimizers)
 
     def _measure(self) -> ScriptLength:
+        """The script's length and batch, from the trainer's settings and its data."""
         trainer = self._trainer
         self._set_up_data()
         if self._feed is None:
@@ -258,28 +286,38 @@ class LightningLearner(_EitherCallback):
         data = measure_data(self._feed.data, self._count_tokens, self._split_batches)
         steps = trainer.estimated_stepping_batches
         steps = steps if 0 < steps < math.inf else 0
-        if not epoch_length(trainer) and not steps and trainer.max_epochs != -1:
+        has_known_length = epoch_length(trainer) or steps
+        if not has_known_length and trainer.max_epochs != -1:
             raise UsageError("the training data has no length; set max_steps, not max_epochs")
         if steps == trainer.max_steps:  # Lightning counts the step of each optimizer
             steps = math.ceil(steps / len(trainer.optimizers))
         length = data.for_steps(steps, trainer.accumulate_grad_batches, epoch_length(trainer))
-        for each in _automatic_schedulers(trainer) if steps else ():
-            if schedule := self._driver.schedules.get(each.scheduler):
-                intervals = steps if each.interval == "step" else length.epochs
-                schedule.total = intervals / each.frequency
-                if each.interval == "epoch":
-                    self._driver.epoch_periods[schedule] = each.frequency
+        if steps:
+            self._set_schedule_lengths(steps, length.epochs)
         self._driver.epochs_max = trainer.max_epochs if trainer.max_epochs > 0 else sys.maxsize
         scheduled = _import(trainer, "callbacks").GradientAccumulationScheduler
-        is_scheduled = any(isinstance(each, scheduled) for each in trainer.callbacks)
-        if is_scheduled or not (steps and trainer.lightning_module.automatic_optimization):
-            return length._replace(batch=ScriptBatch(limit="groups"))  # its steps are not known
+        is_scheduled = any(isinstance(callback, scheduled) for callback in trainer.callbacks)
+        has_known_steps = steps and trainer.lightning_module.automatic_optimization
+        if is_scheduled or not has_known_steps:
+            return length._replace(batch=ScriptBatch(limit="groups"))  # it cannot be divided
         # Hooks test `batch_idx` for the first or the last batch of a step, so each must come.
         least = min(2, trainer.accumulate_grad_batches)
         return length._replace(batch=length.batch._replace(batches_min=least))
 
+    def _set_schedule_lengths(self, steps: int, epochs: float) -> None:
+        """Tells each followed schedule how often Lightning would step it in the script alone."""
+        for config in _automatic_schedulers(self._trainer):
+            if schedule := self._driver.schedules.get(config.scheduler):
+                intervals = steps if config.interval == "step" else epochs
+                schedule.total = intervals / config.frequency
+                if config.interval == "epoch":
+                    self._driver.epoch_periods[schedule] = config.frequency
+
     def _data_position(self) -> tuple[Session, Any] | None:
-        """With the cursor; None for a tuner, and for an estimate of the steps before the join."""
+        """The session and the data's cursor, for the `BatchFeed`.
+
+        None for a tuner, and for an estimate of the steps before the join.
+        """
         if self._trainer is None:
             raise UsageError(
                 "Lightning read the data before the learner joined; put the LightningLearner in "
@@ -289,37 +327,22 @@ class LightningLearner(_EitherCallback):
         return (self.session, self._cursor) if is_training else None
 
     def _run(self, run: Callable[[], None]) -> None:
+        """Joins, moves the trainer to the cursor's place, and then runs its fit loop."""
         self._join()
-        trainer, driver, progress = self._trainer, self._driver, self._driver.progress
-        loaded_steps = trainer.global_step
-        if progress.counters and not progress.counters.others:
-            progress.counters = None  # another kind of trainer wrote them
-        at = progress.counters or read_counters(trainer)  # those of a checkpoint, or zeros
-        write_counters(trainer, at)  # `train_dataloader` may read them
-        self._set_up_data()
-        at = at.scaled(epoch_length(trainer))
-        if progress.counters is None and (steps := progress.steps):
-            accumulated = trainer.accumulate_grad_batches
-            at = TrainerCounters.after(steps, accumulated, at.length)
-            at = at._replace(others=(steps, steps * accumulated, steps))
-            done = {"step": steps, "epoch": at.epochs}
-            configs = _automatic_schedulers(trainer)
-            progress.restore_from_counts([done[one.interval] // one.frequency for one in configs])
-        write_counters(trainer, at)
-        at = driver.resume(at, loaded_steps)
-        if driver.policy:
-            periods = [getattr(x, "_every_n_train_steps", 0) for x in trainer.checkpoint_callbacks]
-            set_steps(trainer, driver.resume_steps(trainer.global_step, periods))
-        self._resumed_batches = at.batches
+        trainer = self._trainer
+        driver = self._driver
+        counters = self._resume_counters()
+        self._resumed_batches = counters.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
         elif driver.starts_at_checkpoint:
-            self._feed.seek(at)
-        for each in trainer.early_stopping_callbacks if progress.steps else ():
-            waited = max(1, each.patience) if each.stopped_epoch else each.wait_count
-            trainer.should_stop |= has_stopped(each, waited, each.patience)
+            self._feed.seek(counters)
+        if driver.progress.steps:
+            for stopper in trainer.early_stopping_callbacks:
+                waited = max(1, stopper.patience) if stopper.stopped_epoch else stopper.wait_count
+                trainer.should_stop |= has_stopped(stopper, waited, stopper.patience)
         self._stop_at_end()
-        self._begin_epoch(at.epochs)
+        self._begin_epoch(counters.epochs)
         self._keep_resumed_file()
         # First in line, it runs after every `on_train_start` and before any hook of the epoch.
         first = _import(trainer, "callbacks").LambdaCallback(on_train_epoch_start=self._begin)
@@ -327,7 +350,39 @@ class LightningLearner(_EitherCallback):
         try:
             run()
         finally:
-            trainer.callbacks = [each for each in trainer.callbacks if each is not first]
+            trainer.callbacks = [other for other in trainer.callbacks if other is not first]
+
+    def _resume_counters(self) -> TrainerCounters:
+        """Restores the cursor's state and counters. Returns where the training goes on."""
+        trainer = self._trainer
+        driver = self._driver
+        progress = driver.progress
+        checkpoint_steps = trainer.global_step
+        if progress.counters and not progress.counters.others:
+            progress.counters = None  # another kind of trainer wrote them
+        counters = progress.counters or read_counters(trainer)  # those of a checkpoint, or zeros
+        write_counters(trainer, counters)  # `train_dataloader` may read them
+        self._set_up_data()
+        counters = counters.scaled(epoch_length(trainer))
+        if progress.counters is None and progress.steps:
+            counters = self._resume_from_steps(progress.steps, counters.length)
+        write_counters(trainer, counters)
+        counters = driver.resume(counters, checkpoint_steps)
+        if driver.policy:
+            savers = trainer.checkpoint_callbacks
+            periods = [getattr(saver, "_every_n_train_steps", 0) for saver in savers]
+            set_steps(trainer, driver.resume_steps(trainer.global_step, periods))
+        return counters
+
+    def _resume_from_steps(self, steps: int, epoch_batches: int) -> TrainerCounters:
+        """For a cursor without counters: derives them from its steps, and steps the schedulers."""
+        accumulated = self._trainer.accumulate_grad_batches
+        counters = TrainerCounters.after(steps, accumulated, epoch_batches)
+        done = {"step": steps, "epoch": counters.epochs}
+        configs = _automatic_schedulers(self._trainer)
+        counts = [done[config.interval] // config.frequency for config in configs]
+        self._driver.progress.restore_from_counts(counts)
+        return counters._replace(others=(steps, steps * accumulated, steps))
 
     def _set_up_data(self) -> None:
         if self._feed is not None:
@@ -336,13 +391,14 @@ class LightningLearner(_EitherCallback):
         self._trainer.fit_loop.setup_data()
 
     def _keep_resumed_file(self) -> None:
-        """No hook or option changes the name under which a checkpoint is saved."""
-        trainer = self._trainer
-        for each in trainer.checkpoint_callbacks if trainer.ckpt_path else ():
-            if isinstance(each, _import(trainer, "callbacks").ModelCheckpoint):
-                each._enable_version_counter = True
-                beside = partial(_name_beside, Path(trainer.ckpt_path).absolute())
-                self._wrap(each, "format_checkpoint_name", beside)
+        """Keeps ModelCheckpoint from overwriting the checkpoint that the trainer has resumed."""
+        if not self._trainer.ckpt_path:
+            return
+        beside = partial(name_beside, Path(self._trainer.ckpt_path).absolute())
+        for callback in _model_checkpoints(self._trainer):
+            callback._enable_version_counter = True
+            # No hook or option changes the name under which a checkpoint is saved.
+            self._wrap(callback, "format_checkpoint_name", beside)
 
     def _begin(self, *_: Any) -> None:
         if self._driver.phase is Phase.RESUMED:
@@ -355,23 +411,28 @@ class LightningLearner(_EitherCallback):
             self._allow_a_step()
 
     def _allow_a_step(self) -> None:
-        """The run may be longer than `max_steps`."""
-        loop, steps = self._trainer.fit_loop.epoch_loop, self._trainer.global_step
-        if self._driver.is_stretched and not self.session.finished and 0 <= loop.max_steps <= steps:
+        """Raises `max_steps` by one if the trainer has reached it, but the run goes on."""
+        loop = self._trainer.fit_loop.epoch_loop
+        steps = self._trainer.global_step
+        run_goes_on = self._driver.is_stretched and not self.session.finished
+        if run_goes_on and 0 <= loop.max_steps <= steps:
             loop.max_steps = steps + 1
 
     def _begin_batches(self, reset: Callable[[], None]) -> None:
+        """Resets the batch counter for a new epoch, or sets it to where a restart continues."""
         reset()
         if self._resumed_batches:
-            set_count(
-                self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches
-            )
+            batches = self._trainer.fit_loop.epoch_loop.batch_progress
+            set_count(batches.current, self._resumed_batches)
             self._resumed_batches = 0
             self._driver.progress.restore()  # the epoch's start hooks have run a second time
         self._divided.before_batch(self._trainer, self._driver.policy)
 
     def _after_batch(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """A step is reported when all that follows from it is done, so its cursor has all state."""
+        """Lets Lightning validate, and then reports the step, unless it ends the epoch.
+
+        A step is reported when all that follows from it is done, so its cursor has all state.
+        """
         validate(*args, **kwargs)
         trainer = self._trainer
         is_last = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == epoch_length(trainer)
@@ -383,6 +444,7 @@ class LightningLearner(_EitherCallback):
             self._divided.before_batch(self._trainer, self._driver.policy)
 
     def _after_batches(self, end: Callable[[], None]) -> None:
+        """Ends an epoch and reports its last step. Then begins the next one, or finishes."""
         self._driver.end_epoch(is_cut=self._is_in_batch)
         if self._is_in_batch and self._driver.has_cuts:
             self._pending = MicroBatches()  # Lightning drops their gradients
@@ -396,25 +458,32 @@ class LightningLearner(_EitherCallback):
         self._begin_epoch(self._trainer.current_epoch)
 
     def _report(self) -> None:
+        """Reports the last step to the run, unless that is done."""
         if self._driver.phase is Phase.STEPPED:
-            done, self._pending = self._pending, MicroBatches()
+            batches = self._pending
+            self._pending = MicroBatches()
             steps = self._driver.progress.steps + 1  # `global_step` counts each optimizer
-            at = read_counters(self._trainer)
-            self._driver.report(done.tokens, done.loss, steps, self._cursor, at)
+            counters = read_counters(self._trainer)
+            self._driver.report(batches.tokens, batches.loss, steps, self._cursor, counters)
             self._stop_at_end()
 
     def _stop_at_end(self) -> None:
         if self.session.finished:
             loop = self._trainer.fit_loop
-            loop.min_epochs = loop.epoch_loop.min_steps = None
+            # Lightning would ignore `should_stop` below these.
+            loop.min_epochs = None
+            loop.epoch_loop.min_steps = None
             self._trainer.should_stop = True
 
     def _load_monitored(self, metrics: dict[str, float]) -> None:
         self._monitored = metrics
-        self._trainer.callback_metrics.update({k: torch.tensor(v) for k, v in metrics.items()})
+        tensors = {name: torch.tensor(value) for name, value in metrics.items()}
+        self._trainer.callback_metrics.update(tensors)
 
     def _load(self, load: Callable[[], Any]) -> Any:
-        if isinstance(loader := load(), BatchFeed):
+        """Loads the trainer's own loader, and wraps it so that learners shard its data."""
+        loader = load()
+        if isinstance(loader, BatchFeed):
             return loader
         combined = _import(self._trainer, "utilities").CombinedLoader
         if isinstance(loader, combined | Mapping | Sequence):
@@ -429,17 +498,23 @@ class LightningLearner(_EitherCallback):
         return self.batches(process(self._trainer, *stage, loader))
 
     def _is_validation_due(self, is_due: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        """Lightning counts batches, and a shared epoch has fewer."""
-        trainer, every = self._trainer, self._trainer.check_val_every_n_epoch
-        has_turn = self.session.finished or (every and (trainer.current_epoch + 1) % every == 0)
-        is_owed = self._divided.take_validation() and (has_turn or not every)
-        is_wanted = self.session.finished or self._divided.is_due_by_end
-        is_owed = is_owed or (trainer.is_last_batch and has_turn and is_wanted)
-        return (is_due(*args, **kwargs) and not self._divided.is_repeat) or bool(
-            trainer.enable_validation and is_owed
-        )
+        """Whether to validate after this batch: if Lightning says so, or has missed one.
+
+        It counts batches, and a shared epoch has fewer.
+        """
+        trainer = self._trainer
+        period_epochs = trainer.check_val_every_n_epoch  # None if it validates by batches
+        is_due_epoch = period_epochs and (trainer.current_epoch + 1) % period_epochs == 0
+        may_validate = self.session.finished or is_due_epoch
+        was_skipped = self._divided.take_validation() and (may_validate or not period_epochs)
+        is_due_by_end = self.session.finished or self._divided.is_due_by_end
+        ends_epoch_early = trainer.is_last_batch and may_validate and is_due_by_end
+        if is_due(*args, **kwargs) and not self._divided.is_repeat:
+            return True
+        return bool(trainer.enable_validation and (was_skipped or ends_epoch_early))
 
     def _validate(self, validate: Callable[[], Any]) -> Any:
+        """Validates the merged weights, and reports the loss to the run."""
         if self._trainer.sanity_checking:
             return validate()
         with self._driver.merged_weights():
@@ -448,70 +523,10 @@ class LightningLearner(_EitherCallback):
         return results
 
     def _save(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Saves a checkpoint of the merged weights; of its own once the learner has left."""
         has_no_run = self._trainer.interrupted or self.session.has_left_early
         with nullcontext() if has_no_run else self._driver.merged_weights():
             save(*args, **kwargs)
-
-
-class BatchFeed:
-    """The training data as Lightning gets it from a `LightningLearner`.
-
-    Lightning may read ahead, so each batch is kept with its cursor until it is trained.
-    """
-
-    def __init__(
-        self, data: DataSource, use_state: bool, position: Callable[[], tuple[Session, Any] | None]
-    ) -> None:
-        self.data, self._use_state, self._position = data, use_state, position
-        self._batches: ResumableBatches | None = None
-        self._ahead: deque[tuple[Any, Any]] = deque()
-
-    @property
-    def dataset(self) -> Any:
-        """Limits the batch sizes that a tuner tries."""
-        return self._loader().dataset
-
-    @property
-    def batch_size(self) -> Any:
-        return self._loader().batch_size
-
-    def open(self) -> ResumableBatches:
-        if (position := self._position()) is None:
-            return ResumableBatches(self.data, 0, None)
-        session, cursor = position
-        if self._batches is None:
-            self._batches = session.deal(self.data, cursor, self._use_state)
-        return self._batches
-
-    def seek(self, at: TrainerCounters) -> None:
-        """A stream has been read ahead, and starts over as after any checkpoint of Lightning."""
-        if not self._ahead:
-            self.open().seek(at.epochs, at.batches)
-
-    def close(self) -> None:
-        self._batches = None
-        self._ahead.clear()
-
-    def take_cursor(self) -> Any:
-        if not self._ahead:
-            raise UsageError("Lightning trains on other data; pass learner.batches(...) to fit")
-        return self._ahead.popleft()[1]
-
-    def __len__(self) -> int:
-        return len(self._loader())  # Lightning takes a TypeError for an endless stream
-
-    def __iter__(self) -> Iterator[Any]:
-        batches = self.open()
-        is_trained = batches is self._batches
-        yield from [batch for batch, _ in self._ahead if is_trained]
-        for batch in batches:
-            if batch is not None:
-                if is_trained:
-                    self._ahead.append((batch, batches.cursor))
-                yield batch
-
-    def _loader(self) -> Any:
-        return self.data if isinstance(self.data, Iterable) else self.open().loader
 
 
 def _derive_from_callbacks() -> None:
@@ -525,48 +540,30 @@ _derive_from_callbacks()  # LightningCLI checks the class before it makes an ins
 
 def _shares_length(trainer: Any) -> bool:
     """Whether the trainer is a learner of the launcher's run."""
-    learners = [each for each in trainer.callbacks if isinstance(each, LightningLearner)]
-    return any(each._driver.is_shared for each in learners)
+    learners = [
+        callback for callback in trainer.callbacks if isinstance(callback, LightningLearner)
+    ]
+    return any(callback._driver.is_shared for callback in learners)
 
 
 def _import(trainer: Any, module: str) -> Any:
-    """From the trainer's own package."""
+    """Imports a module from the Lightning package that the trainer is from."""
     package = next(name for name in PACKAGES if comes_from(trainer, name))
     return import_module(f"{package}.{module}")
 
 
 def _automatic_schedulers(trainer: Any) -> Sequence[Any]:
-    """The configs of those that Lightning steps itself."""
+    """The configs of the schedulers that Lightning steps itself."""
     return trainer.lr_scheduler_configs if trainer.lightning_module.automatic_optimization else ()
 
 
-def _state_of(callback: Any, kinds: Any) -> StatePart:
-    def checkpoint_state() -> dict[str, Any]:
-        state = dict(callback.state_dict())
-        state.pop("dirpath", None)  # a logger makes one at each start, which would void the scores
-        if callback.save_top_k == -1:  # the list grows, and only its best entry is ever used
-            best, scores = callback.best_model_path, callback.best_k_models
-            state["best_k_models"] = {best: scores[best]} if best in scores else {}
-        return state
-
-    get = checkpoint_state if isinstance(callback, kinds.ModelCheckpoint) else callback.state_dict
-    return StatePart(type(callback).__name__, get, callback.load_state_dict)
+def _schedulers_of(trainer: Any, module: Any) -> list[Any]:
+    """The schedulers that Lightning knows, and those that the module holds and steps by hand."""
+    configured = [config.scheduler for config in trainer.lr_scheduler_configs]
+    held = [value for value in vars(module).values() if isinstance(value, LRScheduler)]
+    return configured + [scheduler for scheduler in held if scheduler not in configured]
 
 
-def _why_not_resumable(callback: Any, kinds: Any) -> str:
-    if isinstance(callback, kinds.StochasticWeightAveraging):
-        return "it holds a copy of the model"
-    if type(callback).__name__ == "SpikeDetection":
-        return "it cannot load its own state"
-    if isinstance(callback, kinds.BaseFinetuning):
-        return "it changes which parameters are trained"
-    # By name, since a callback may have the `Callback` of the other package as its base.
-    if type(callback).on_load_checkpoint.__qualname__ != "Callback.on_load_checkpoint":
-        return "it needs a whole checkpoint, in on_load_checkpoint"
-    return ""
-
-
-def _name_beside(resumed: Path, name: Callable[..., str], *args: Any, **given: Any) -> str:
-    """ModelCheckpoint would write over its own last or best file, also over the resumed one."""
-    path, later = name(*args, **given), {**given, "ver": (given.get("ver") or 0) + 1}
-    return name(*args, **later) if Path(path).absolute() == resumed else path
+def _model_checkpoints(trainer: Any) -> list[Any]:
+    kind = _import(trainer, "callbacks").ModelCheckpoint
+    return [callback for callback in trainer.checkpoint_callbacks if isinstance(callback, kind)]

@@ -23,67 +23,104 @@ class DividedSteps:
         self._owes_validation = False  # one was due after a batch of another learner
 
     def before_batch(self, trainer: Any, policy: SharedLength | None) -> None:
+        """Sets Lightning's batch counters to the number that the next batch has alone."""
         if policy is None:
             return
-        batches, size = trainer.fit_loop.epoch_loop.batch_progress, trainer.accumulate_grad_batches
-        epoch, length = trainer.current_epoch, epoch_length(trainer)
+        batches = trainer.fit_loop.epoch_loop.batch_progress
+        step_batches = trainer.accumulate_grad_batches
+        length = epoch_length(trainer)
         if self._is_first and length:  # an estimate, since the run knows only of whole steps
-            self._unread = policy.position.cut_steps * size
-        start = epoch * length - self._unread  # the batches of the script before this epoch
-        if (done := batches.current.ready) % size:
-            done, self._left_out = done + self._left_out, 0
+            self._unread = policy.position.cut_steps * step_batches
+        epoch_start = trainer.current_epoch * length - self._unread  # in the script's batches
+        done = batches.current.ready  # in this epoch
+        is_within_step = done % step_batches != 0
+        if is_within_step:
+            done += self._left_out
+            self._left_out = 0
         else:
-            step = policy.position.step_in_epoch(epoch, math.ceil(length / size))
-            if not (done or policy.length.batch.is_divisible or self._is_first):
-                step = 0  # hooks test `batch_idx` for an epoch's first batch
-            self._is_first = False
-            done = max(0, step) * size
-            count = min(size, length - done) if length else size
-            own = policy.take_batches(count)
-            self._left_out, self.scale = count - own, count / own
-            self.is_repeat = start + done + count == self._reached
+            done = self._begin_step(trainer, policy, done, epoch_start)
+        total = epoch_start + done
         set_count(batches.current, done)
-        set_count(batches.total, total := start + done)
+        set_count(batches.total, total)
         trainer.fit_loop._data_fetcher.fetched = done  # it ends the epoch at the loader's length
-        origin = start if trainer.check_val_every_n_epoch else 0
         if not self.is_repeat:
-            before, every = max(0, self._reached - origin), trainer.val_check_batch
-            self._owes_validation = bool(every) and before // every < (total - origin) // every
-            self._reached = total + 1
-            if policy.is_as_script and length and every:
-                end = start + length
-                self.is_due_by_end = (total - origin) // every < (end - origin) // every
+            self._note_validations(trainer, policy, epoch_start, total)
+
+    def _begin_step(self, trainer: Any, policy: SharedLength, done: int, epoch_start: int) -> int:
+        """Takes this learner's part of the next step. Returns the epoch's batches before it."""
+        step_batches: int = trainer.accumulate_grad_batches
+        length = epoch_length(trainer)
+        step = policy.position.step_in_epoch(
+            trainer.current_epoch, math.ceil(length / step_batches)
+        )
+        begins_epoch = not (done or self._is_first)
+        if begins_epoch and not policy.length.batch.is_divisible:
+            step = 0  # hooks test `batch_idx` for an epoch's first batch
+        self._is_first = False
+        done = max(0, step) * step_batches
+        count = min(step_batches, length - done) if length else step_batches
+        own = policy.take_batches(count)
+        self._left_out = count - own
+        self.scale = count / own
+        self.is_repeat = epoch_start + done + count == self._reached
+        return done
+
+    def _note_validations(
+        self, trainer: Any, policy: SharedLength, epoch_start: int, total: int
+    ) -> None:
+        """Notes whether the jump to batch `total` has passed a validation, and if one follows."""
+        # Lightning counts the batches between validations by epoch, or else from the start.
+        origin = epoch_start if trainer.check_val_every_n_epoch else 0
+        period = trainer.val_check_batch
+        before = max(0, self._reached - origin)
+        now = total - origin
+        self._owes_validation = bool(period) and before // period < now // period
+        self._reached = total + 1
+        length = epoch_length(trainer)
+        has_periodic_epochs = length and period
+        if policy.is_as_script and has_periodic_epochs:
+            epoch_end = epoch_start + length - origin
+            self.is_due_by_end = now // period < epoch_end // period
 
     def note_cut(self, trainer: Any) -> None:
-        """The script has left the epoch at the current batch, which Lightning counts as done."""
+        """Notes that the script has left the epoch at this batch, which counts as done."""
         ready = trainer.fit_loop.epoch_loop.batch_progress.current.ready
         self._unread += epoch_length(trainer) - ready
 
     def take_validation(self) -> bool:
-        is_owed, self._owes_validation = self._owes_validation, False
+        """Whether a validation was due after another learner's batch. It says so only once."""
+        is_owed = self._owes_validation
+        self._owes_validation = False
         return is_owed
 
 
 def epoch_length(trainer: Any) -> int:
+    """The batches of an epoch; 0 for a stream."""
     return 0 if trainer.num_training_batches == float("inf") else int(trainer.num_training_batches)
 
 
 def read_counters(trainer: Any) -> TrainerCounters:
-    """Between two epochs, no batch of the next one is done."""
-    epochs, loop = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop
+    """The trainer's place. Between two epochs, no batch of the next one is done."""
+    epochs = trainer.fit_loop.epoch_progress.current
+    loop = trainer.fit_loop.epoch_loop
     batches = loop.batch_progress.current.processed if epochs.started > epochs.processed else 0
     others = trainer.global_step, loop.batch_progress.total.processed, loop._batches_that_stepped
     return TrainerCounters(epochs.processed, batches, epoch_length(trainer), others)
 
 
-def write_counters(trainer: Any, at: TrainerCounters) -> None:
-    """As at the start of an epoch. Lightning's own restart would repeat or skip hooks."""
-    fit, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
-    steps, batches, loop._batches_that_stepped = at.others
-    set_epochs(trainer, at.epochs)
+def write_counters(trainer: Any, counters: TrainerCounters) -> None:
+    """Sets the trainer's counters as at the start of an epoch.
+
+    Lightning's own restart would repeat or skip hooks, so it is turned off.
+    """
+    fit = trainer.fit_loop
+    loop = trainer.fit_loop.epoch_loop
+    steps, batches, loop._batches_that_stepped = counters.others
+    set_epochs(trainer, counters.epochs)
     set_count(loop.batch_progress.total, batches)
     set_steps(trainer, steps)
-    fit._restarting = loop.restarting = False
+    fit._restarting = False
+    loop.restarting = False
 
 
 def set_steps(trainer: Any, steps: int) -> None:
@@ -100,4 +137,5 @@ def set_epochs(trainer: Any, count: int) -> None:
 
 
 def set_count(tracker: Any, count: int) -> None:
+    """Sets all fields of one of Lightning's progress trackers: ready, started, and so on."""
     tracker.load_state_dict(dict.fromkeys(tracker.state_dict(), count))

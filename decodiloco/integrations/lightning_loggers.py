@@ -1,6 +1,6 @@
 """Keeps the loggers of a Lightning trainer from opening, in all learners but the main one.
 
-Those *siblings* share the main learner's folder. Their loggers stay in the trainer, since scripts
+Those learners share the main learner's folder. Their loggers stay in the trainer, since scripts
 use them and they name the checkpoints' folder. They behave as on the further ranks of DDP.
 """
 
@@ -33,7 +33,10 @@ def silence_sibling_loggers(package: str, applies_to: Callable[[Any], bool]) -> 
 
 @cache
 def _wrap_setup(package: str, applies_to: Callable[[Any], bool]) -> None:
-    """Lightning opens its loggers before it calls any callback, so no hook can do this."""
+    """Makes Lightning silence a sibling's loggers before it sets up a trainer.
+
+    Lightning opens its loggers before it calls any callback, so no hook can do this.
+    """
     calls: Any = import_module(f"{package}.trainer.call")
     call_setup_hook = calls._call_setup_hook
     no_experiment = import_module(f"{package}.loggers.logger").DummyLogger().experiment

@@ -57,7 +57,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     """
 
     session: Session
-    _at: TrainerCounters  # ours, since the trainer's own place begins anew at each start
+    _counters: TrainerCounters  # ours, since the trainer's own place begins anew at each start
     _script_epochs: int  # the trainer's own plan, before we change it
 
     def __init__(
@@ -100,6 +100,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if self._generations and count_tokens is tokens_in:
             count_tokens = self._generations.limit if is_shared else self._generations.used
         self._step = StepBatches(trainer, count_tokens, self._generations is not None)
+        self._wrap_trainer()
+
+    def _wrap_trainer(self) -> None:
+        """Wraps the trainer's methods for which callbacks have no hook."""
+        trainer = self._trainer
         # No hook gets an error, or the checkpoint that training resumes from.
         self._wrap("train", self._train)
         # The number of epochs is a local variable, and its argument also stretches the schedule.
@@ -113,26 +118,31 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._wrap("_maybe_log_save_evaluate", self._evaluate_and_report)
         # `should_save` cannot prevent one: save_strategy="best" sets it after the last hook.
         self._wrap("_save_checkpoint", self._save)
-        if (launch := Launch.read()).stage_file:
+        launch = Launch.read()
+        if launch.stage_file:
             # No hook runs between the last evaluation and the loading of the best checkpoint.
             self._wrap("_load_best_model", partial(self._files.load_best, Path(launch.stage_file)))
-        if is_shared and launch.role == "sibling":
+        if self._driver.is_shared and launch.role == "sibling":
             # Each deletes its older checkpoints. `args.output_dir` would move other files too.
             folder = Path(trainer.args.output_dir, f"learner-{launch.learner}")
             trainer._get_output_dir = lambda trial: str(folder)
             _silence_trackers(trainer)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        trainer, handler, driver = self._trainer, self._trainer.callback_handler, self._driver
-        optimizer, loader = given["optimizer"], given["train_dataloader"]
+        """Joins the run, and moves the trainer to the cursor's place."""
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
+        driver = self._driver
+        optimizer = given["optimizer"]
+        loader = given["train_dataloader"]
         trained = UserModel(trainer.model_wrapped, as_optimizers(optimizer), registered=self.state)
         if driver.phase is Phase.ALONE:
             self.session = driver.run_alone(trained)
             return
         # First in line, so that the others see the right `state.epoch`.
-        handler.callbacks = [self, *(each for each in handler.callbacks if each is not self)]
-        stateful = [each for each in handler.callbacks if isinstance(each, ExportableState)]
-        parts = [_state_of(each) for each in (state, *stateful)] + state_of_trl(trainer)
+        handler.callbacks = [self, *(other for other in handler.callbacks if other is not self)]
+        stateful = [other for other in handler.callbacks if isinstance(other, ExportableState)]
+        parts = [_state_of(owner) for owner in (state, *stateful)] + state_of_trl(trainer)
         schedule = self._schedule or self._watch_scheduler(0)  # a subclass may create it elsewhere
         driver.prepare(trainer, TrainerProgress(schedule, parts, self.not_resumed))
         measure = partial(self._measure, loader)
@@ -141,7 +151,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if trainer.accelerator.scaler is not None:
             driver.watch([optimizer.optimizer])
         if driver.policy:  # no hook runs before the gradient is clipped
-            accelerator, backward = trainer.accelerator, trainer.accelerator.backward
+            accelerator = trainer.accelerator
+            backward = trainer.accelerator.backward
             accelerator.backward = partial(self._step.backward, backward)
             driver.exits.callback(setattr, accelerator, "backward", backward)
         if driver.policy and driver.policy.is_as_script:
@@ -149,9 +160,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             driver.exits.callback(delattr, handler, "call_event")
         self._resume(args, state, loader)
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
-        for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
-            waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
-            control.should_training_stop |= has_stopped(each, waited, patience)
+        for callback in stateful:
+            if isinstance(callback, EarlyStoppingCallback):
+                waited = callback.early_stopping_patience_counter
+                patience = callback.early_stopping_patience
+                control.should_training_stop |= has_stopped(callback, waited, patience)
         self._files.find_kept(args, state, driver.is_shared)
         if take_signal(signal.SIGTERM, lambda *_: setattr(driver, "leave", "preempted")):
             driver.exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
@@ -163,12 +176,14 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._starting.close()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        driver, accelerator = self._driver, self._trainer.accelerator
+        """Notes the step, and lets `global_step`, logs and the epoch's end follow the run."""
+        driver = self._driver
+        accelerator = self._trainer.accelerator
         if driver.phase is Phase.ALONE:
             driver.alone.advance(state.global_step / state.max_steps)
             return
-        self._set_place(state, self._at)
-        control.should_epoch_stop |= self._at.batches == self._at.length  # it may have begun late
+        self._set_place(state, self._counters)
+        control.should_epoch_stop |= self._has_read_epoch  # it may have begun late
         if accelerator.scaler is None and not accelerator.optimizer_step_was_skipped:
             driver.note_step()  # with a scaler, only the optimizer's hook can tell
         if driver.phase is not Phase.STEPPED:
@@ -181,22 +196,21 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             self._is_repeat = skipped < 0
             if args.logging_strategy == "steps":  # also for a number that it has skipped
                 control.should_log |= state.global_step % state.logging_steps <= skipped
-            control.should_epoch_stop |= self.session.is_epoch_over(self._at.epochs)
+            control.should_epoch_stop |= self.session.is_epoch_over(self._counters.epochs)
             if self.session.finished and args.eval_strategy != "epoch":
                 control.should_evaluate = self._trainer.eval_dataset is not None
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        """Ends the epoch, unless only the trainer's loader has ended and the run's goes on."""
         if control.should_training_stop:  # so its last evaluation and save have the final model
             self._driver.finish()
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
             self._epoch_goes_on = self._needs_more_batches(control)
             if not (self._epoch_goes_on or control.should_training_stop):
-                is_read = self._at.batches == self._at.length
-                is_whole = is_read or self.session.is_epoch_over(self._at.epochs)
+                is_whole = self._has_read_epoch or self.session.is_epoch_over(self._counters.epochs)
                 self._driver.end_epoch(is_cut=not is_whole)
-            self._at = self._at._replace(
-                epochs=self._at.epochs + (not self._epoch_goes_on), batches=0
-            )
+            epochs = self._counters.epochs if self._epoch_goes_on else self._counters.epochs + 1
+            self._counters = self._counters._replace(epochs=epochs, batches=0)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any, **given: Any) -> None:
         if self._metrics is not None:
@@ -205,19 +219,24 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = (), **given: Any) -> None:
         self._numbers.correct_summary(state, logs)
 
+    @property
+    def _has_read_epoch(self) -> bool:
+        return self._counters.batches == self._counters.length
+
     def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
+        """Makes the trainer call `wrapper(method, ...)` in place of this method."""
         setattr(self._trainer, name, partial(wrapper, getattr(self._trainer, name)))
 
     def _needs_more_batches(self, control: Any) -> bool:
         """Whether the loader has ended within an epoch, since this learner has more steps."""
         if not (self._driver.is_stretched and control.should_epoch_stop):
             return False
-        is_over = control.should_training_stop or self.session.is_epoch_over(self._at.epochs)
-        return not is_over and self._at.batches == self._at.length  # else a callback has ended it
+        is_over = control.should_training_stop or self.session.is_epoch_over(self._counters.epochs)
+        return not is_over and self._has_read_epoch  # else a callback has ended it
 
     def _call_event(self, call: Callable[..., Any], event: str, *given: Any, **more: Any) -> Any:
-        """Keeps from the other callbacks that the trainer's loop begins anew within an epoch."""
-        control = given[2]
+        """Calls the callbacks, but hides from the others that the loop restarts within an epoch."""
+        _, _, control, *_ = given  # after the trainer's arguments and state
         if event == "on_epoch_end":
             self._is_within_epoch = self._needs_more_batches(control)
         if self._is_within_epoch and event in ("on_epoch_end", "on_epoch_begin"):
@@ -230,6 +249,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], steps)
 
     def _measure(self, loader: Any) -> ScriptLength:
+        """The script's length and batch, from the trainer's settings and its data."""
         steps = self._trainer.state.max_steps
         for schedule in self._driver.schedules.values():
             schedule.total = steps
@@ -241,23 +261,29 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return length._replace(batch=ScriptBatch(limit="groups")) if self._generations else length
 
     def _resume(self, args: Any, state: Any, loader: Any) -> None:
-        driver, progress, loaded_steps = self._driver, self._driver.progress, state.global_step
-        state.global_step = steps = progress.steps or loaded_steps
+        """Restores the cursor's state and counters, and opens this learner's batches there."""
+        driver = self._driver
+        progress = self._driver.progress
+        checkpoint_steps = state.global_step
+        steps = progress.steps or checkpoint_steps
+        state.global_step = steps
         state.num_train_epochs = self._script_epochs
-        accumulated, length = args.gradient_accumulation_steps, _length(loader)
-        at = progress.counters or TrainerCounters.after(steps, accumulated, length)
+        accumulated = args.gradient_accumulation_steps
+        length = _length(loader)
+        counters = progress.counters or TrainerCounters.after(steps, accumulated, length)
         if progress.steps and progress.counters is None:
             progress.restore_from_counts([progress.steps])
-        at = driver.resume(at.scaled(length), loaded_steps)
-        periods = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
-        state.global_step = driver.resume_steps(steps, [n for by, n in periods if by == "steps"])
-        self._set_place(state, at._replace(epochs=driver.begin_epoch(at.epochs)))
+        counters = driver.resume(counters.scaled(length), checkpoint_steps)
+        plans = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+        periods = [period for strategy, period in plans if strategy == "steps"]
+        state.global_step = driver.resume_steps(steps, periods)
+        self._set_place(state, counters._replace(epochs=driver.begin_epoch(counters.epochs)))
         self._files.check_best(state)
         data = loader if self._data is None else self._data
         repeats = self._generations.repeats if self._generations and self._data is None else 1
         self._batches = self.session.deal(data, progress.data, self._use_state, repeats)
         if driver.starts_at_checkpoint and not self._ignores_data_skip:
-            self._batches.seek(at.epochs, at.batches)
+            self._batches.seek(counters.epochs, counters.batches)
         if progress.steps:
             self._change(args, "eval_on_start", False)  # it would count against the patience
         if self._generations:
@@ -266,34 +292,46 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if driver.is_shared:
             self._numbers.begin(state)
 
-    def _set_place(self, state: Any, at: TrainerCounters) -> None:
-        length = at.length or state.max_steps * self._trainer.args.gradient_accumulation_steps
-        self._at, state.epoch = at, at.epochs + at.batches / length
+    def _set_place(self, state: Any, counters: TrainerCounters) -> None:
+        """Keeps the counters, and sets `state.epoch` from them."""
+        length = counters.length or state.max_steps * self._trainer.args.gradient_accumulation_steps
+        self._counters = counters
+        state.epoch = counters.epochs + counters.batches / length
 
     def _is_at_limit(self, state: Any) -> bool:
-        is_over = state.global_step >= state.max_steps or self._at.epochs >= self._script_epochs
+        """Whether a trainer with its own length has had all its steps or epochs."""
+        is_over = (
+            state.global_step >= state.max_steps or self._counters.epochs >= self._script_epochs
+        )
         return is_over and not self._driver.is_shared
 
     def _change(self, args: Any, name: str, value: bool) -> None:
+        """Changes one of the trainer's arguments until the first epoch begins."""
         self._starting.callback(setattr, args, name, getattr(args, name))
         setattr(args, name, value)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Runs the trainer's `train`, and leaves the run however that ends."""
         if self not in self._trainer.callback_handler.callbacks:
             raise UsageError("pass the TransformersLearner to trainer.add_callback")
         self._files.resumed = args[0] if args else kwargs.get("resume_from_checkpoint")
-        self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
+        self._schedule = None
+        self._ignores_data_skip = self._trainer.args.ignore_data_skip
         with self._driver.exits, self._starting:
             output = train(*args, **kwargs)
         best = self._trainer.state.best_model_checkpoint
-        if self._trainer.args.load_best_model_at_end and best and not self._driver.is_shared:
+        has_loaded_best = self._trainer.args.load_best_model_at_end and best
+        if has_loaded_best and not self._driver.is_shared:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
         if self._numbers.first_step is not None:
             output = output._replace(training_loss=output.metrics["train_loss"])
         return output
 
     def _plan(self, plan: Callable[..., Any], args: Any, dataloader: Any, *others: Any) -> Any:
-        """A checkpoint may be ahead of the cursor, so the trainer must not skip by it."""
+        """Gives the trainer's loop enough epochs, so that our counters or the run end it.
+
+        A checkpoint may be ahead of the cursor, so the trainer must not skip data or epochs by it.
+        """
         self._starting.close()  # `auto_find_batch_size` begins again after an error
         self._driver.exits.close()
         self._change(args, "ignore_data_skip", True)
@@ -303,6 +341,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return self._script_epochs * (2 if self._files.resumed else 1), *rest
 
     def _create_scheduler(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Creates the scheduler, and notes its state before a checkpoint is loaded into it."""
         if self._schedule is not None:
             self._schedule.rewind()  # `auto_find_batch_size` keeps the optimizer
         scheduler = create(*args, **kwargs)
@@ -315,27 +354,36 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def _get_batch_samples(
         self, get: Callable[..., Any], epoch_iterator: Any, num_batches: int, device: Any
     ) -> Any:
-        trainer, at, count = self._trainer, self._at, num_batches
+        """Reads this learner's batches of the next step, in place of the trainer's own loader."""
+        trainer = self._trainer
+        counters = self._counters
+        count = num_batches
         if self._driver.phase is Phase.RESUMED:
             # Within an epoch, the hooks for its start have run a second time.
-            self._driver.begin(restores=bool(at.batches))
+            self._driver.begin(restores=bool(counters.batches))
             self._files.check_best(trainer.state)
         self._driver.before_batch()
         if trainer.control.should_training_stop:  # it checks that only after a step
             count = 0
-        elif at.length:
-            count = min(count, at.length - at.batches)
+        elif counters.length:
+            count = min(count, counters.length - counters.batches)
             trainer.control.should_epoch_stop |= not count
-        self._at = at._replace(batches=at.batches + count)
-        own = self._driver.policy.take_batches(count) if self._driver.policy and count else count
+        self._counters = counters._replace(batches=counters.batches + count)
+        policy = self._driver.policy
+        own = policy.take_batches(count) if policy and count else count
         batches, items = get(self._batches, own, device)
         return self._step.fill(batches, items, len(batches) + count - own)
 
     def _evaluate_and_report(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Follows each step, and then each epoch. So the cursor has what the step has caused."""
+        """Evaluates and saves with the merged weights if that is due, and then reports the step.
+
+        It follows each step, and then each epoch. So the cursor has what the step has caused.
+        """
         control = self._trainer.control
         if self._epoch_goes_on:
-            control.should_log = control.should_evaluate = control.should_save = False
+            control.should_log = False
+            control.should_evaluate = False
+            control.should_save = False
             self._epoch_goes_on = False
         if self._is_repeat:
             self._is_repeat = False
@@ -348,10 +396,12 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             self._generations.forget_sent_weights()
         control = self._trainer.control  # a callback may have replaced it
         if control.should_epoch_stop:
-            if self._at.batches:
+            if self._counters.batches:
                 return  # `on_epoch_end` and a second call are still to come
-            control.should_training_stop |= self._driver.has_had_all_epochs(self._at.epochs)
-            self._at = self._at._replace(epochs=self._driver.begin_epoch(self._at.epochs))
+            control.should_training_stop |= self._driver.has_had_all_epochs(self._counters.epochs)
+            self._counters = self._counters._replace(
+                epochs=self._driver.begin_epoch(self._counters.epochs)
+            )
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
         self._report()
         if control.should_training_stop:  # before it loads its best model
@@ -359,6 +409,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     @contextmanager
     def _merged_weights(self) -> Iterator[None]:
+        """A block with the merged weights, after which its evaluations are reported."""
         self._metrics = []
         with self._driver.merged_weights():
             yield
@@ -374,15 +425,17 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return f"eval_{args.metric_for_best_model.removeprefix('eval_')}"
 
     def _report_loss(self) -> None:
-        metrics, self._metrics = ChainMap(*self._metrics or ()), None
+        metrics = ChainMap(*self._metrics or ())
+        self._metrics = None
         if metrics:
             self._driver.report_loss(metrics, "eval_loss")
 
     def _report(self) -> None:
+        """Reports the last step to the run, unless that is done. Stops the trainer at the end."""
         if self._driver.phase is Phase.STEPPED:
             steps = self._trainer.state.global_step
             self._driver.report(
-                self._step.tokens, self._step.loss, steps, self._batches.cursor, self._at
+                self._step.tokens, self._step.loss, steps, self._batches.cursor, self._counters
             )
             self._step.clear()
         if self.session.finished or self.session.leave_reason:
@@ -419,13 +472,14 @@ def _length(loader: Any) -> int:
 
 
 def _state_of(owner: Any) -> StatePart:
-    """Of the `TrainerState` or a callback."""
+    """The state of the `TrainerState` or of a callback, for the cursor."""
 
     def get() -> dict[str, Any]:
         if not isinstance(owner, ExportableState):
             return {name: getattr(owner, name) for name in _STATE_KEPT}
         state = owner.state()
-        arguments = {k: v for k, v in state.get("args", {}).items() if k in vars(owner)}
+        given = state.get("args", {})
+        arguments = {name: value for name, value in given.items() if name in vars(owner)}
         return {**arguments, **state.get("attributes", {})}
 
     return StatePart(type(owner).__name__, get, vars(owner).update)

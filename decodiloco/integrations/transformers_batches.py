@@ -30,14 +30,22 @@ class StepBatches:
         self.loss: Loss = 0.0
 
     def fill(self, batches: list[Any], items: Any, count: int) -> tuple[list[Any], Any]:
-        """Makes `count` of this learner's `batches`. `items` is the number of their labels."""
+        """Pads this learner's `batches` with empty ones to `count`.
+
+        `items` is the number of their labels, which is scaled up to the whole step.
+        """
         self._left_out = count - len(batches)
         self._scale = count / len(batches) if batches else 1.0
         if not self._left_out:
             return batches, items
         inputs = batches[0] if isinstance(batches[0], Mapping) else {}
-        empty = {k: v[:0] for k, v in inputs.items() if torch.is_tensor(v) and v.ndim}
-        return [empty] * self._left_out + batches, None if items is None else items * self._scale
+        empty = {
+            name: value[:0]
+            for name, value in inputs.items()
+            if torch.is_tensor(value) and value.ndim
+        }
+        padded = [empty] * self._left_out + batches
+        return padded, None if items is None else items * self._scale
 
     def backward(self, backward: Callable[..., None], loss: Any, **kwargs: Any) -> None:
         backward(loss if self._scale == 1 else loss * self._scale, **kwargs)
@@ -45,11 +53,14 @@ class StepBatches:
     def training_step(
         self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
     ) -> Any:
+        """Trains on a batch and counts its tokens and loss, or passes over an empty one."""
         if self._left_out:
             self._left_out -= 1
             return torch.zeros((), device=self._trainer.args.device)
-        self.tokens += 0 if self._generates else self.count_tokens(inputs)
+        if not self._generates:
+            self.tokens += self.count_tokens(inputs)
         part = step(model, inputs, *args, **kwargs) * self._scale  # they add up to the mean loss
-        self.tokens += self.count_tokens(inputs) if self._generates else 0
+        if self._generates:
+            self.tokens += self.count_tokens(inputs)
         self.loss = self.loss + part.detach().float()
         return part

@@ -23,16 +23,22 @@ class TrainerFiles:
         self._kept: set[str] = set()  # checkpoints of earlier starts, which are never overwritten
 
     def check_best(self, state: Any) -> None:
+        """Forgets the best checkpoint, with a warning, if it is not on this machine."""
         if not Path(state.best_model_checkpoint or ".").is_dir():
             warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
             state.best_model_checkpoint = None
 
     def find_kept(self, args: Any, state: Any, is_shared: bool) -> None:
+        """Notes the checkpoints of earlier starts, so that `save` leaves them alone.
+
+        Raises UsageError if a new training could load one of them as its best.
+        """
         saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
         is_overwritten = is_shared and not self.resumed  # as by the script alone
-        self._kept = set() if is_overwritten else {each.parent.name for each in saved}
+        self._kept = set() if is_overwritten else {path.parent.name for path in saved}
         is_new = not (self.resumed or state.global_step)
-        if is_new and self._kept and args.load_best_model_at_end:
+        may_load_one = self._kept and args.load_best_model_at_end
+        if is_new and may_load_one:
             raise UsageError(
                 f"{self._output_dir()} has {min(self._kept)} from another training, which is never "
                 "overwritten and which load_best_model_at_end could load; use another output_dir, "
@@ -40,13 +46,15 @@ class TrainerFiles:
             )
 
     def save(self, save: Callable[[], None]) -> None:
+        """Saves a checkpoint, unless an earlier start has one for this step."""
         state = self._trainer.state
         folder = self._output_dir() / f"checkpoint-{state.global_step}"
-        is_kept = [folder.name in self._kept and folder.is_dir()]
+        decision = [folder.name in self._kept and folder.is_dir()]
         if dist.is_available() and dist.is_initialized():
             # Saving is a collective. Without a device, NCCL would take the current one.
-            dist.broadcast_object_list(is_kept, device=self._trainer.args.device)
-        if not is_kept[0]:
+            dist.broadcast_object_list(decision, device=self._trainer.args.device)
+        [is_kept] = decision
+        if not is_kept:
             save()
             return
         warn(f"{folder} is from an earlier start and is kept; this step is not saved")
@@ -54,8 +62,13 @@ class TrainerFiles:
             state.best_model_checkpoint = str(folder)
 
     def load_best(self, stage_file: Path, load: Callable[[], None]) -> None:
-        """Of this machine's learners. They end in turn, so the last to save has the best of all."""
-        state, choose = self._trainer.state, max if self._trainer.args.greater_is_better else min
+        """Loads the best checkpoint of any learner on this machine.
+
+        Each notes its metric and folder beside its stage file. They end in turn, so the last to
+        save has the best of all.
+        """
+        state = self._trainer.state
+        choose = max if self._trainer.args.greater_is_better else min
         own: list[Any] = [float(state.best_metric), state.best_model_checkpoint]
         found = [own]
         for path in stage_file.parent.glob("*.best"):
@@ -63,7 +76,7 @@ class TrainerFiles:
                 found.append(json.loads(path.read_bytes()))
         with suppress(OSError):  # a script in a container may not have that folder
             stage_file.with_suffix(".best").write_text(json.dumps(own))
-        kept = [each for each in found if Path(each[1]).is_dir()]
+        kept = [[metric, folder] for metric, folder in found if Path(folder).is_dir()]
         state.best_metric, state.best_model_checkpoint = choose(kept, default=own)
         load()
 

@@ -16,7 +16,7 @@ from decodiloco.integrations.driver import TrainerDriver
 
 
 class TrainerNumbers:
-    """Writes them into the trainer's `state`."""
+    """Writes `global_step`, `epoch` and `max_steps` into the trainer's `state`."""
 
     def __init__(self, trainer: Any, driver: TrainerDriver) -> None:
         self.first_step: int | None = None  # of this incarnation, if the trainer does not keep it
@@ -25,12 +25,12 @@ class TrainerNumbers:
         self._pace_from = 0, 0.0  # a `global_step` of this incarnation, and the run's progress
 
     def begin(self, state: Any) -> None:
-        """For a shared length."""
+        """Sets the numbers of a shared length when the training begins."""
         self._pace_from = state.global_step, self._driver.session.progress
         self._follow_run(state)
 
     def set_origins(self, state: Any) -> None:
-        """The trainer divides its logged loss and speed by what it has done since these."""
+        """Sets the step and tokens from which the trainer computes its mean loss and its speed."""
         trainer = self._trainer
         trainer._globalstep_last_logged = state.global_step
         if hasattr(trainer, "_initial_global_step"):
@@ -40,7 +40,10 @@ class TrainerNumbers:
             self.first_step = state.global_step
 
     def after_step(self, state: Any) -> int:
-        """For a shared length. Returns how many numbers were skipped; -1 if one is repeated."""
+        """Moves `global_step` to that of a shared length, and keeps the trainer's means right.
+
+        Returns how many numbers were skipped; -1 if one is repeated.
+        """
         counted = state.global_step
         self._follow_run(state)
         skipped: int = state.global_step - counted
@@ -52,7 +55,10 @@ class TrainerNumbers:
         return skipped
 
     def correct_summary(self, state: Any, logs: Any) -> None:
-        """transformers 5.0 divides the final loss and speed by the steps of all incarnations."""
+        """Corrects the final log to the steps of this incarnation.
+
+        transformers 5.0 divides the final loss and speed by the steps of all incarnations.
+        """
         if self.first_step is not None and "train_loss" in logs:
             steps = state.global_step - self.first_step
             logs["train_loss"] *= state.global_step / max(1, steps)
@@ -61,7 +67,9 @@ class TrainerNumbers:
             state.log_history[-1].update(logs)
 
     def _follow_run(self, state: Any) -> None:
-        session, policy = self._driver.session, self._driver.policy
+        """Sets the epoch and the steps from the run's progress."""
+        session = self._driver.session
+        policy = self._driver.policy
         if not (policy and policy.position.is_as_alone):  # else its batches tell it exactly
             state.epoch = self._driver.script_epochs
         if policy is None:
@@ -71,6 +79,7 @@ class TrainerNumbers:
         state.global_step = policy.position.step
 
     def _estimate_max_steps(self, state: Any, progress: float) -> None:
+        """Sets `max_steps` to the step at which this learner will see the run end, at its pace."""
         session = self._driver.session
         first_step, first_progress = self._pace_from
         steps = state.global_step - first_step
@@ -83,7 +92,8 @@ class TrainerNumbers:
         if session.finished:
             state.max_steps = max(1, state.global_step)
         # That estimate jumps, so the bar counts the script's own steps, as all learners make them.
-        for each in self._trainer.callback_handler.callbacks:
-            if isinstance(each, ProgressCallback) and each.training_bar is not None:
-                each.training_bar.update(int(progress * session.length.steps) - each.training_bar.n)
-                each.current_step = state.global_step  # so it adds no step itself
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, ProgressCallback) and callback.training_bar is not None:
+                bar = callback.training_bar
+                bar.update(int(progress * session.length.steps) - bar.n)
+                callback.current_step = state.global_step  # so it adds no step itself

@@ -18,14 +18,15 @@ _ENTROPY_CONTROL = ("entropy_coef", "_last_world_entropy")
 
 
 class Generations:
-    """Of a trainer that samples its own completions, as GRPO does.
+    """Follows a trainer that samples its own completions, as GRPO does.
 
     Its loader yields each batch of prompts `repeats` times. It generates for the first of them, and
     trains on one slice of those completions for each.
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._args = trainer, trainer.args
+        self._trainer = trainer
+        self._args = trainer.args
         # DistillationTrainer has neither argument, and generates once for each optimizer step.
         accumulated = self._args.gradient_accumulation_steps
         self._slices: int = getattr(self._args, "steps_per_generation", accumulated)
@@ -38,7 +39,8 @@ class Generations:
 
     def begin(self, session: Session) -> None:
         """Starts a whole generation, with other samples than any learner has drawn."""
-        self._trainer._step, self._trainer._buffered_inputs = 0, []  # with None, TRL sets `_step`
+        self._trainer._step = 0
+        self._trainer._buffered_inputs = []  # with None, TRL sets `_step`
         seed_apart(offset_of(session.incarnation, session.clock.step), self._args.device)
 
     def used(self, prompts: Any) -> int:
@@ -56,7 +58,7 @@ class Generations:
         return int(completions * (self._args.max_completion_length or 1))
 
     def forget_sent_weights(self) -> None:
-        """TRL sends vLLM the weights once a step, but an evaluation is of other weights."""
+        """Makes TRL send vLLM the weights again, since an evaluation has used other ones."""
         self._trainer._last_loaded_step = -1
 
 
@@ -67,14 +69,17 @@ def run_defaults(trainer: Any) -> dict[str, Any]:
 
 
 def _reference_digest(trainer: Any) -> str | None:
-    """None for an adapter's base, which the join compares, and for shards.
+    """A digest of the reference model, so that all learners can be checked to have the same.
 
-    Values are rounded to bfloat16, so that machines with and without it agree.
+    None for an adapter's base, which the join compares, and for shards. Values are rounded to
+    bfloat16, so that machines with and without it agree.
     """
     reference = getattr(trainer, "ref_model", None)
     if reference is None and getattr(trainer.args, "precompute_ref_log_probs", False):
         reference = None if hasattr(trainer.model, "peft_config") else trainer.model
-    if reference is None or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+    if reference is None:
+        return None
+    if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         return None
     digest = blake3()
     for parameter in reference.parameters():

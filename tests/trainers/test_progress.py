@@ -9,14 +9,8 @@ import torch
 from torch.optim import SGD
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, ReduceLROnPlateau
 
-from decodiloco.integrations.progress import (
-    Schedule,
-    StatePacker,
-    StatePart,
-    TrainerCounters,
-    TrainerProgress,
-    unpack_state,
-)
+from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
+from decodiloco.integrations.state_packer import StatePacker, unpack_state
 from decodiloco.session.data.data_order import STATE_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import UsageError
