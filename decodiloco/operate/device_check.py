@@ -62,13 +62,21 @@ Check = Callable[["DeviceTrial"], str]
 def check_devices(
     model: str | None, dtype: Dtype, learners: int | None, ranks: int
 ) -> DoctorReport:
-    """The arguments size the pinned memory. No GPU is a failure, and the CPU is then checked."""
+    """Runs all checks of this machine's GPUs. Without any, that fails, and the CPU is checked.
+
+    The arguments size the pinned memory.
+    """
     layout = estimate_outline(RunConfig(name="doctor"), model or DEFAULT_MODEL, dtype).layout
-    report, kind, count = DoctorReport(), "cpu", 1
+    report = DoctorReport()
+    kind = "cpu"
+    count = 1
     *versions, _ = describe_installation()  # the last is a folder
     report.add_success("installation", "; ".join([*versions, platform.platform()]))
-    if torch.accelerator.is_available() and (found := torch.accelerator.current_accelerator()):
-        kind, count = found.type, torch.accelerator.device_count()
+    has_accelerator = torch.accelerator.is_available()
+    accelerator = torch.accelerator.current_accelerator() if has_accelerator else None
+    if accelerator:
+        kind = accelerator.type
+        count = torch.accelerator.device_count()
     else:
         remedy = "check the driver and CUDA_VISIBLE_DEVICES, and that torch is a build for your GPU"
         report.add_failure("GPU", UsageError(f"torch {torch.__version__} finds none; {remedy}"))
@@ -84,8 +92,9 @@ def check_devices(
 
 
 def _stages(kind: str, count: int, layout: Layout, learners: int) -> Iterator[dict[str, Check]]:
+    """The checks by name, in groups that run at the same time, for `count` devices of a `kind`."""
     names = [kind] if kind == "cpu" else [f"{kind}:{index}" for index in range(count)]
-    yield {f"{each} copies": partial(DeviceTrial.copy, device=each) for each in names}
+    yield {f"{name} copies": partial(DeviceTrial.copy, device=name) for name in names}
     if is_gpu(torch.device(kind)):
         yield {"pinned memory": lambda trial: trial.pin(kind, layout, learners)}
     yield {"a learner on each device": lambda trial: trial.launch(kind, "plain", count)}
@@ -95,6 +104,8 @@ def _stages(kind: str, count: int, layout: Layout, learners: int) -> Iterator[di
 
 
 def _run_together(checks: dict[str, Check], report: DoctorReport) -> None:
+    """Runs the checks in threads, each in a temporary folder, and adds their results."""
+
     def run(check: Check) -> str:
         with tempfile.TemporaryDirectory(prefix="decodiloco-", ignore_cleanup_errors=True) as path:
             return check(DeviceTrial(Path(path), stop))
@@ -102,7 +113,8 @@ def _run_together(checks: dict[str, Check], report: DoctorReport) -> None:
     stop = threading.Event()
     with ThreadPoolExecutor(len(checks)) as pool:
         try:
-            for name, running in [(name, pool.submit(run, x)) for name, x in checks.items()]:
+            started = {name: pool.submit(run, check) for name, check in checks.items()}
+            for name, running in started.items():
                 try:
                     report.add_success(name, running.result())
                 except (DeviceFailed, OSError) as error:
@@ -114,9 +126,10 @@ def _run_together(checks: dict[str, Check], report: DoctorReport) -> None:
 
 def anonymous(message: str) -> str:
     """One short line without what tells whose machine this is, or lets anybody in."""
-    secrets = (x for name, x in os.environ.items() if re.search("KEY|TOKEN|SECRET|PASS", name))
-    for secret in (each for each in secrets if len(each) >= 8):  # shorter ones are switches
-        message = message.replace(secret, "***")
+    for name, value in os.environ.items():
+        is_secret = re.search("KEY|TOKEN|SECRET|PASS", name)
+        if is_secret and len(value) >= 8:  # shorter ones are switches
+            message = message.replace(value, "***")
     host = re.escape(platform.node().partition(".")[0] or "localhost")
     message = re.sub(rf"{_PLACES}|\b{host}\b[\w.-]*", "***", message)
     return sanitize(shorten(message, MESSAGE_LENGTH_MAX))
@@ -126,40 +139,51 @@ class DeviceTrial:
     """The processes of one check. Its methods return the finding, or raise DeviceFailed."""
 
     def __init__(self, folder: Path, stop: threading.Event) -> None:
-        self._folder, self._stop = folder, stop
+        self._folder = folder
+        self._stop = stop
 
     def copy(self, device: str) -> str:
+        """Checks the copies between this device and the host."""
         self._run("its process", SCRIPT, self._folder, "copies", device)
         return self._finding()
 
     def pin(self, kind: str, layout: Layout, learners: int) -> str:
-        """As much as so many learners would, since a limit may be that of the machine."""
-        fragments = [
-            {each.name: (each.shape, getattr(torch, each.dtype)) for each in layout.tensors_of(at)}
-            for at in range(layout.fragments)
-        ]
+        """Pins as much host memory as so many learners would, since a limit may be the machine's.
+
+        If there is room, that includes the buffers for their checkpoints.
+        """
         purpose = f"{learners} learner(s) of {layout.total_elements:,} parameters (--model)"
-        needs = {purpose: learners * reserved_sizes(fragments)}
-        if (left := PINNED_SHARE_MAX * free_memory_bytes() - sum(needs[purpose])) < 0:
+        transfer_sizes = learners * reserved_sizes(_fragment_formats(layout))
+        spare_bytes = PINNED_SHARE_MAX * free_memory_bytes() - sum(transfer_sizes)
+        if spare_bytes < 0:
             raise DeviceFailed(
-                f"{-left / 1000000000.0:,.1f} GB of host memory are missing for {purpose}; start "
+                f"{-spare_bytes / 1e9:,.1f} GB of host memory are missing for {purpose}; start "
                 "fewer learners here, with more GPUs each, or use a larger machine"
             )
-        moments = (
-            2 * learners * [x.elements * getattr(torch, x.dtype).itemsize for x in layout.tensors]
-        )
-        if has_room := sum(moments) <= FREE_MEMORY_FRACTION * left:
-            needs["checkpoints of AdamW"] = moments
+        needs = {purpose: transfer_sizes}
+        tensor_sizes = [
+            tensor.elements * getattr(torch, tensor.dtype).itemsize for tensor in layout.tensors
+        ]
+        moment_sizes = 2 * learners * tensor_sizes  # AdamW has two moments for each tensor
+        has_room = sum(moment_sizes) <= FREE_MEMORY_FRACTION * spare_bytes
+        if has_room:
+            needs["checkpoints of AdamW"] = moment_sizes
         (self._folder / "needs.json").write_text(json.dumps(needs))
         self._run("its process", SCRIPT, self._folder, "pinning", kind)
         return self._finding() + ("" if has_room else "; checkpoints of AdamW will pause training")
 
     def launch(self, kind: str, parallel: str, count: int) -> str:
-        """`count` learners, or one of so many ranks."""
-        folder, run = self._folder, self._folder / "run"
-        learners, script = count, [SCRIPT, folder, parallel, kind]
+        """Trains a short run under `up`, with a kill and a restart, and verifies it.
+
+        With `parallel` "plain" it has `count` learners; with "ddp" or "fsdp", one of so many ranks.
+        """
+        folder = self._folder
+        run = self._folder / "run"
+        learners = count
+        script = [SCRIPT, folder, parallel, kind]
         if parallel != "plain":
-            learners, script = 1, [*TORCHRUN, f"--nproc-per-node={count}", "-m", *script]
+            learners = 1
+            script = [*TORCHRUN, f"--nproc-per-node={count}", "-m", *script]
         options = f"--learners={learners}", f"--dir={run}", *SETTINGS
         output = self._run(
             "`up`", "decodiloco", "up", *options, "--", sys.executable, "-m", *script
@@ -168,41 +192,72 @@ class DeviceTrial:
             raise DeviceFailed(warning[1])
         finding = self._finding()
         self._run("`verify`", "decodiloco", "verify", run)
-        return f"{finding}; {len([*folder.glob('*.killed')])} of {count} restarted; `verify` agrees"
+        restarted = len([*folder.glob("*.killed")])
+        return f"{finding}; {restarted} of {count} restarted; `verify` agrees"
 
     def _finding(self) -> str:
-        results = [json.loads(each.read_text()) for each in sorted(self._folder.glob("*.result"))]
-        if len({each.get("weights") for each in results}) > 1:
+        """The text that the processes have left. Raises DeviceFailed if their weights differ."""
+        results = [json.loads(path.read_text()) for path in sorted(self._folder.glob("*.result"))]
+        if len({result.get("weights") for result in results}) > 1:
             raise DeviceFailed("the GPUs end with different weights")
-        return next(str(each["text"]) for each in results if "text" in each)
+        return next(str(result["text"]) for result in results if "text" in result)
 
     def _run(self, what: str, *arguments: object) -> str:
-        """The output of `python -m`. The first error ends it: the launcher would try again."""
-        folder, log = self._folder, self._folder / "log"
-        variables = {name: x for name, x in os.environ.items() if not name.startswith(PREFIX)}
+        """Runs `python -m` with these arguments, and returns its output.
+
+        Raises DeviceFailed, which calls it `what`, if it fails or hangs.
+        """
+        folder = self._folder
+        log = folder / "log"
+        variables = {name: text for name, text in os.environ.items() if not name.startswith(PREFIX)}
         variables |= {"TMPDIR": str(folder), "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         command = [sys.executable, "-m", *map(str, arguments)]
         with log.open("w") as file:
             process = psutil.Popen(
                 command, env=variables, stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )
-        deadline_seconds = time.monotonic() + DEVICE_CHECK_SECONDS_MAX
-        while (status := process.poll()) is None and not any(folder.glob("*.error")):
-            if self._stop.wait(SUPERVISOR_POLL_SECONDS) or time.monotonic() > deadline_seconds:
-                break
+        status = self._wait(process)
         errors = sorted(folder.glob("*.error"), key=os.path.getmtime)
-        for each in [process, *process.children(recursive=True)] if status is None else ():
-            with suppress(psutil.Error):
-                each.kill()
+        if status is None:
+            for running in (process, *process.children(recursive=True)):
+                with suppress(psutil.Error):
+                    running.kill()
         output = log.read_text(errors="replace")
         if errors:
             raise DeviceFailed(errors[0].read_text())
         if status is None:
-            stack = "".join(each.read_text() for each in folder.glob("*.stack"))
-            calls = re.findall(r" in (\w+)", stack.rpartition("Thread 0x")[2])  # of a main thread
-            where = "".join(f", in {each}" for each in calls[:4])
-            raise DeviceFailed(f"{what} hung for {DEVICE_CHECK_SECONDS_MAX:.0f} s{where}")
+            raise DeviceFailed(
+                f"{what} hung for {DEVICE_CHECK_SECONDS_MAX:.0f} s{self._hang_place()}"
+            )
         if status:
             last_lines = " ".join(output.splitlines()[-2:]) or "no output"
             raise DeviceFailed(f"{what} {how_it_ended(status)}: {last_lines}")
         return output
+
+    def _wait(self, process: psutil.Popen) -> int | None:
+        """Waits for the exit code; None at the time limit, at a stop, or once there is an error.
+
+        The first error file ends the wait, since the launcher would try again.
+        """
+        deadline_seconds = time.monotonic() + DEVICE_CHECK_SECONDS_MAX
+        while True:
+            status: int | None = process.poll()
+            if status is not None or any(self._folder.glob("*.error")):
+                return status
+            if self._stop.wait(SUPERVISOR_POLL_SECONDS) or time.monotonic() > deadline_seconds:
+                return None
+
+    def _hang_place(self) -> str:
+        """The innermost calls of a hung process's main thread, as ", in f, in g"."""
+        stacks = "".join(path.read_text() for path in self._folder.glob("*.stack"))
+        _, _, main_stack = stacks.rpartition("Thread 0x")  # faulthandler prints that one last
+        calls = re.findall(r" in (\w+)", main_stack)
+        return "".join(f", in {call}" for call in calls[:4])
+
+
+def _fragment_formats(layout: Layout) -> list[dict[str, tuple[tuple[int, ...], torch.dtype]]]:
+    """For each fragment, the shape and dtype of its tensors by name."""
+    return [
+        {tensor.name: (tensor.shape, getattr(torch, tensor.dtype)) for tensor in tensors}
+        for tensors in map(layout.tensors_of, range(layout.fragments))
+    ]
