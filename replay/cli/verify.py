@@ -151,15 +151,19 @@ def _check_invariants(source: TapeSource, with_bytes: bool) -> dict[str, object]
 
     with progress("invariants") as report_progress:
         invariants, broken = check_recorded_run(source, report_progress, with_bytes)
-    for each in invariants.all:
-        if each.checked:
-            print(f"{each.checked:>12,}  {each.name}: {each.description()}")
-    unchecked = {each.name: each.unchecked for each in invariants.all if each.unchecked}
+    for invariant in invariants.all:
+        if invariant.checked:
+            print(f"{invariant.checked:>12,}  {invariant.name}: {invariant.description()}")
+    unchecked = {
+        invariant.name: invariant.unchecked for invariant in invariants.all if invariant.unchecked
+    }
     for name, why in unchecked.items():
         print(f"UNCHECKED: {name}: {why}; only its own code has recomputed it")
     if broken is not None:
         print(f"BROKEN: {broken}")
-    counts = {each.name: each.checked for each in invariants.all if each.checked}
+    counts = {
+        invariant.name: invariant.checked for invariant in invariants.all if invariant.checked
+    }
     return {"ok": broken is None, "invariants": counts, "invariants_unchecked": unchecked}
 
 
@@ -291,7 +295,7 @@ def retrain(
     is compared, and the command reports the loss of the merged model.
     """
     from decodiloco.cli.options import given_command
-    from replay.retrain.result import report_lines, result_as_json
+    from replay.retrain.report import report_lines, result_as_json
     from replay.retrain.retraining import RetrainScope, retrain_source
     from replay.retrain.script_retraining import retrain_script
 
@@ -312,7 +316,8 @@ def retrain(
     if as_json:
         seconds = time.perf_counter() - started_seconds
         print_json(result_as_json(result, seconds))
-    if result.unread and result.horizon.position and result.first_failure is None:
+    may_lack_deleted_blob = result.unread and result.horizon.position
+    if may_lack_deleted_blob and result.first_failure is None:
         raise result.horizon.beyond_horizon(result.run, "the stored copy of a blob that differs")
     if not result.ok:
         raise typer.Exit(1)

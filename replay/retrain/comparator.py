@@ -7,7 +7,7 @@ not propagate to everything after it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -38,6 +38,19 @@ from streams.events import DeltaOffered, FragmentMerged, RunClosed
 from streams.manifest import Manifest
 
 
+class _MergeInputs(NamedTuple):
+    """The blobs of a fragment's previous version, on which a merge builds."""
+
+    parameters: Manifest
+    momentum: Manifest | None
+    report: Manifest | None
+    residual: Manifest | None
+
+    @classmethod
+    def of(cls, source: VersionManifests | MergeOrder) -> _MergeInputs:
+        return cls(source.parameters, source.momentum, source.report, source.residual)
+
+
 class TapeComparator:
     """Records comparisons in a `RetrainResult`. Compares nothing on a synthetic tape."""
 
@@ -46,14 +59,20 @@ class TapeComparator:
         self._versions = versions
         self._store = versions.store
         self._result = result
-        self._recorded: dict[int, tuple[Manifest | None, ...]] = {
-            fragment: (opening.fragments[fragment], outer.momentum, None, outer.residual)
+        self._recorded = {  # by fragment, what the tape has as the inputs of its next merge
+            fragment: _MergeInputs(
+                opening.fragments[fragment], outer.momentum, None, outer.residual
+            )
             for fragment, outer in enumerate(opening.outer_states)
         }
 
     def choose_delta(self, row: IncarnationResult, recomputed: RecomputedDelta) -> Manifest:
-        """Returns the stored delta if it differs and is readable, else the recomputed one."""
-        offer, actual = recomputed.offer, recomputed.encoded.manifest
+        """Compares a delta and its cursor with the tape, and returns the delta to merge.
+
+        That is the stored one if it differs and is readable, else the recomputed one.
+        """
+        offer = recomputed.offer
+        actual = recomputed.encoded.manifest
         if self._result.synthetic:
             return actual
         if pack(recomputed.cursor) != offer.cursor:
@@ -67,7 +86,7 @@ class TapeComparator:
     def compare_delta(
         self, row: IncarnationResult, position: int, offer: DeltaOffered, encoded: PreparedBlob
     ) -> DeltaDistance | None:
-        """Returns the distance if the stored delta differs and is readable."""
+        """Compares a delta with the tape. Returns the distance to a differing, readable one."""
         row.deltas.compared += 1
         if encoded.manifest == offer.manifest:
             row.deltas.identical += 1
@@ -88,10 +107,14 @@ class TapeComparator:
     def choose_moments(
         self, row: IncarnationResult, recomputed: RecomputedCheckpoint
     ) -> RawArrays | None:
-        """Returns the stored optimizer state if it differs and is readable, else None."""
+        """Compares a checkpoint with the tape, ignoring its random state.
+
+        Returns the stored optimizer state if it differs and is readable, else None.
+        """
         if self._result.synthetic:
             return None
-        stored, actual = recomputed.stored, recomputed.encoded.manifest
+        stored = recomputed.stored
+        actual = recomputed.encoded.manifest
         row.checkpoints.compared += 1
         if actual == stored.manifest:
             row.checkpoints.identical += 1
@@ -112,36 +135,39 @@ class TapeComparator:
             stored.learner,
             stored.learner_step,
         )
-        row.unexplained += not recomputed.is_fully_reported
+        if not recomputed.is_fully_reported:
+            row.unexplained += 1
         self._result.add_difference(difference, recomputed.is_fully_reported and row.must_match)
-        self._result.replaced_by_stored += recorded is not None
+        if recorded is not None:
+            self._result.replaced_by_stored += 1
         return recorded
 
     def choose_version(
         self, position: int, event: FragmentMerged, order: MergeOrder, recomputed: MergedFragment
     ) -> VersionManifests:
-        """Chooses like `choose_delta`. Given the recorded inputs, a merge must match anywhere."""
+        """Compares a merge with the tape, and returns the version to continue with.
+
+        That is the stored one if it differs and is readable. Given the recorded inputs, a merge
+        must match on any machine.
+        """
         result = self._result
         actual = recomputed.manifests
         if result.synthetic:
             return actual
         result.merges.compared += 1
-        recorded, before = manifests_of(event), self._recorded[event.fragment]
-        self._recorded[event.fragment] = *recorded[:3], recorded.residual
+        recorded = manifests_of(event)
+        recorded_inputs = self._recorded[event.fragment]
+        self._recorded[event.fragment] = _MergeInputs.of(recorded)
         if actual == recorded:
             result.merges.identical += 1
             return actual
-        has_recorded_inputs = before == (
-            order.parameters,
-            order.momentum,
-            order.report,
-            order.residual,
-        )
+        has_recorded_inputs = _MergeInputs.of(order) == recorded_inputs
         difference = RetrainDifference(
             position,
-            f"recomputed version {event.version} has parameters {_short(actual[0])}, momentum "
-            f"{_short(actual[1])} and report {_short(actual[2])}; the tape has "
-            f"{_short(recorded[0])}, {_short(recorded[1])} and {_short(recorded[2])}",
+            f"recomputed version {event.version} has parameters {_short(actual.parameters)}, "
+            f"momentum {_short(actual.momentum)} and report {_short(actual.report)}; the tape has "
+            f"{_short(recorded.parameters)}, {_short(recorded.momentum)} and "
+            f"{_short(recorded.report)}",
             fragment=event.fragment,
         )
         result.add_difference(difference, has_recorded_inputs)
@@ -157,13 +183,14 @@ class TapeComparator:
             return
         models = self._result.models
         models.compared += 1
-        models.identical += digest == closed.digest
-        if digest != closed.digest:
+        if digest == closed.digest:
+            models.identical += 1
+        else:
             description = (
                 f"the final model has digest {digest.hex()[:16]}; the tape has "
                 f"{closed.digest.hex()[:16]}"
             )
-            self._result.add_difference(RetrainDifference(position, description), True)
+            self._result.add_difference(RetrainDifference(position, description), is_failure=True)
 
     def _add_difference(
         self, row: IncarnationResult, position: int, offer: DeltaOffered, description: str
@@ -173,6 +200,7 @@ class TapeComparator:
         self._result.add_difference(difference, row.must_match)
 
     def _can_read(self, version: VersionName) -> bool:
+        """Whether the store has all blobs of this recorded version, undamaged."""
         try:
             blobs = self._versions.whole(version)
             for key, manifest in version.state_blobs:
@@ -186,9 +214,9 @@ def _same_moments(actual: Mapping[str, Any], recorded: Mapping[str, Any]) -> boo
     """Whether two checkpoints have equal moments and residuals, ignoring RNG state."""
     kinds = (MOMENT_PREFIX, RESIDUAL_PREFIX)
     names = sorted(name for name in actual if name.startswith(kinds))
-    return names == sorted(name for name in recorded if name.startswith(kinds)) and all(
-        np.array_equal(actual[name], recorded[name]) for name in names
-    )
+    if names != sorted(name for name in recorded if name.startswith(kinds)):
+        return False
+    return all(np.array_equal(actual[name], recorded[name]) for name in names)
 
 
 def _other_digest(what: str, actual: Manifest, recorded: Manifest) -> str:

@@ -13,7 +13,7 @@ from streams.events import DeltaOffered
 
 
 class DeltaEncoder:
-    """Keeps each residual, by the position of its offer, until its last use."""
+    """Encodes deltas, and keeps each residual, by its offer's position, until its last use."""
 
     def __init__(self, opening: Opening, history: TrainingHistory) -> None:
         self.residuals: dict[int, EncodedResidual] = {}
@@ -22,6 +22,7 @@ class DeltaEncoder:
         self._with_activity = rules_of(history.rules).compares_like_work
 
     def encode(self, copy: HostCopy, position: int, offer: DeltaOffered) -> PreparedBlob:
+        """Encodes the delta of the offer at `position`, with the residuals that it names."""
         added = tuple(map(self.take_residual, offer.residuals)) if self._feeds_back else None
         encoded, residual = encode_delta(copy, offer.manifest.codec, added, self._with_activity)
         if residual is not None and self._uses[position]:
@@ -29,5 +30,6 @@ class DeltaEncoder:
         return encoded
 
     def take_residual(self, position: int) -> EncodedResidual:
+        """Consumes one use of the residual of the offer at this position."""
         self._uses[position] -= 1
         return self.residuals[position] if self._uses[position] else self.residuals.pop(position)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from decodiloco.exact import Floats
 from decodiloco.learner.tensors.anchors import Arrays
@@ -32,6 +33,13 @@ from streams.events import DeltaOffered, FragmentMerged
 from streams.manifest import Manifest
 
 
+class _NewestMerge(NamedTuple):
+    """The round of a fragment's newest version, and its blobs."""
+
+    round: int
+    manifests: VersionManifests
+
+
 class RetrainedModel:
     """The fragments merged so far."""
 
@@ -47,7 +55,7 @@ class RetrainedModel:
         self._offers: dict[int, DeltaOffered] = {}  # by position, with the manifest to merge
         self._remaining_uses = dict(history.version_uses)
         self._versions = list(opening.versions)
-        self._merged: dict[int, tuple[int, VersionManifests]] = {}  # newest round and its blobs
+        self._merged: dict[int, _NewestMerge] = {}  # by fragment
         self._arrays: dict[Version, Arrays] = {}
         for fragment in range(opening.layout.fragments):
             self._read(fragment)
@@ -75,17 +83,19 @@ class RetrainedModel:
         recomputed: PreparedBlob | None = None,
     ) -> None:
         """Keeps an offer until its merge; `chosen` is its recomputed or its recorded delta."""
-        offer = self._offers[position] = offer.model_copy(update={"manifest": chosen})
+        offer = offer.model_copy(update={"manifest": chosen})
+        self._offers[position] = offer
         if recomputed is not None and recomputed.manifest == chosen:
             self._store.put(key_of_offer(self._opening.run.name, offer), recomputed.parts)
 
     def merge_order(self, before: RunState, event: FragmentMerged) -> MergeOrder:
-        """That of a recorded merge, with our blobs. Raises Differs if a delta was not added."""
+        """The order of a recorded merge, with our blobs. Raises Differs for an unknown delta."""
         for position in event.contributions:
             if position not in self._offers:
                 raise Differs(f"version {event.version} includes the unknown delta {position}")
         order = merge_order(before, event.round, event.contributions)
-        _, last = self._merged.get(event.fragment, (None, order))
+        newest = self._merged.get(event.fragment)
+        last = newest.manifests if newest else order
         return replace(
             order,
             quorum=1,
@@ -117,34 +127,39 @@ class RetrainedModel:
             blobs = self._recorded.whole(order.base.after(order.round, chosen)).parts
         for key, parts in blobs.items():
             self._store.put(key, parts)
-        fragment, previous = order.fragment, order.version - 1
+        fragment = order.fragment
+        previous = order.version - 1
         if fragment in self._merged:
             replaced = version_blobs(order.run, fragment, previous, *self._merged[fragment])
             for key, _ in replaced.values():
                 self._store.forget(key)
-        for each in order.contributions:
-            del self._offers[each.position]
-            self._store.forget(each.key)
+        for contribution in order.contributions:
+            del self._offers[contribution.position]
+            self._store.forget(contribution.key)
         self._versions[fragment] = order.version
-        self._merged[fragment] = order.round, chosen
+        self._merged[fragment] = _NewestMerge(order.round, chosen)
         self._read(fragment)
         self._drop_unused((fragment, previous))
 
     def _parameters(self, fragment: int) -> Manifest:
         merged = self._merged.get(fragment)
-        return merged[1].parameters if merged else self._opening.fragments[fragment]
+        return merged.manifests.parameters if merged else self._opening.fragments[fragment]
 
     def _read(self, fragment: int) -> None:
-        version, manifest = self._versions[fragment], self._parameters(fragment)
+        version = self._versions[fragment]
+        manifest = self._parameters(fragment)
         key = global_key(self._opening.run.name, fragment, version, manifest)
         self._arrays[fragment, version] = read_tensors(self._store, key, manifest)
 
     def _drop_unused(self, key: Version) -> None:
-        if self._versions[key[0]] != key[1] and self._remaining_uses.get(key, 0) <= 0:
+        fragment, version = key
+        is_newest = self._versions[fragment] == version
+        if not is_newest and self._remaining_uses.get(key, 0) <= 0:
             self._arrays.pop(key, None)
 
     def _with_chosen_delta(self, recorded: Contribution) -> Contribution:
-        offer, run = self._offers[recorded.position], self._opening.run.name
+        offer = self._offers[recorded.position]
+        run = self._opening.run.name
         return replace(recorded, key=key_of_offer(run, offer), manifest=offer.manifest)
 
 

@@ -1,20 +1,15 @@
-"""Retrains one incarnation with the production training code.
+"""Retrains one incarnation with the production training code, and yields the recomputed blobs.
 
-Yields the recomputed blobs. Tape order and comparisons are the caller's concern.
-
-A `Workload` is what is trained under a tape: the model, its optimizer and its data.
+Tape order and comparisons are the caller's concern.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Protocol
 
 import torch
-from torch import nn
 
-from decodiloco.config import RunConfig
 from decodiloco.config.changes import settings_at
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.fragments.part import local_piece
@@ -28,14 +23,11 @@ from decodiloco.learner.tensors.anchors import Anchors, Arrays
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.store.run.opening import Opening
-from decodiloco.training.evaluation import held_out_loss
-from decodiloco.training.gpt import Gpt, build_gpt
-from decodiloco.training.optimizer import build_optimizer
-from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.text.shards import Cursor
-from decodiloco.training.trainer import open_batches, seed_random_states, train_one_step
+from decodiloco.training.trainer import seed_random_states
 from replay.retrain.delta_encoder import DeltaEncoder
 from replay.retrain.history import BatchSizes, IncarnationHistory, StepBoundary, TrainingHistory
+from replay.retrain.workload import InnerLoop, Workload
 from streams.codec import unpack
 from streams.errors import Unreadable, UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -59,7 +51,8 @@ class RunContext:
 
     def __post_init__(self) -> None:
         """Raises UsageError if the run does not train the workload's model."""
-        run, built_in = self.opening.run, trained_tensors(self.workload.model())
+        run = self.opening.run
+        built_in = trained_tensors(self.workload.model())
         difference = layout_difference(built_in.layout(run), self.opening.layout)
         if difference is not None:
             raise UsageError(
@@ -97,7 +90,8 @@ class RetrainedLearner:
     def __init__(
         self, incarnation: IncarnationHistory, context: RunContext, moments: RawArrays | None
     ) -> None:
-        run, joined = context.opening.run, incarnation.joined
+        run = context.opening.run
+        joined = incarnation.joined
         self.incarnation = incarnation
         self.step = joined.learner_step
         self.adoptions = 0
@@ -107,7 +101,7 @@ class RetrainedLearner:
         self._inner = InnerState([self._loop.optimizer], parameters)
         layout = context.opening.layout
         self._live = [  # the parameters of each fragment
-            {each.name: local_piece(parameters[each.model_name], each) for each in tensors}
+            {piece.name: local_piece(parameters[piece.model_name], piece) for piece in tensors}
             for tensors in map(layout.tensors_of, range(layout.fragments))
         ]
         self._anchors = Anchors(run.adoption, DeviceLink(torch.device("cpu")))
@@ -123,7 +117,8 @@ class RetrainedLearner:
 
     def load_moments(self, moments: RawArrays) -> None:
         """Loads optimizer state. Raises BlobCorrupt if it belongs to another optimizer."""
-        store, encoded = MemoryStore(_KEY), encode_raw(moments)
+        store = MemoryStore(_KEY)
+        encoded = encode_raw(moments)
         store.put(_KEY, encoded.parts)
         self._inner.restore(self._inner.read(store, [(_KEY, encoded.manifest)], is_own=False))
 
@@ -144,6 +139,10 @@ class RetrainedLearner:
                 yield from self._make_blobs(boundary)
 
     def _make_blobs(self, boundary: StepBoundary) -> Iterator[RecomputedBlob]:
+        """Recomputes the deltas and the checkpoint after a step, with a reset between them.
+
+        Of a synthetic tape it recomputes only what is merged or loaded later.
+        """
         history = self._context.history
         for position, offer in boundary.offers.items():
             if history.is_synthetic and position not in history.merged_at:
@@ -153,31 +152,37 @@ class RetrainedLearner:
             yield RecomputedDelta(position, offer, encoded, self._loop.cursor)
         if boundary.is_reset:
             self._adopt(boundary)
-            boundary.adoptions = []
+            boundary.adoptions = []  # so that the next step does not apply them again
         if boundary.checkpoint is not None:
             position, stored = boundary.checkpoint
-            if history.is_synthetic and position not in history.checkpoint_uses:
-                return
-            seed_random_states(self._context.opening.run, self.incarnation.learner)
-            arrays = self._capture()
-            if not history.is_synthetic:
-                arrays |= residuals_to_arrays(
-                    {at: self._context.encoder.take_residual(at) for at in stored.residuals}
-                )
-            is_reported = self.incarnation.is_fully_reported(position, self.step)
-            yield RecomputedCheckpoint(position, stored, encode_raw(arrays), arrays, is_reported)
+            if not history.is_synthetic or position in history.checkpoint_uses:
+                yield self._make_checkpoint(position, stored)
+
+    def _make_checkpoint(self, position: int, stored: CheckpointStored) -> RecomputedCheckpoint:
+        """Captures the optimizer's and the random state, and the residuals that the tape names."""
+        context = self._context
+        seed_random_states(context.opening.run, self.incarnation.learner)
+        arrays = self._capture()
+        if not context.history.is_synthetic:
+            take = context.encoder.take_residual
+            arrays |= residuals_to_arrays({offer: take(offer) for offer in stored.residuals})
+        is_reported = self.incarnation.is_fully_reported(position, self.step)
+        return RecomputedCheckpoint(position, stored, encode_raw(arrays), arrays, is_reported)
 
     def _capture(self) -> RawArrays:
         store = MemoryStore(_KEY)
         return read_raw(store, _KEY, self._inner.capture().store(store, lambda _: _KEY, {}))
 
     def _adopt(self, boundary: StepBoundary | None) -> None:
+        """Applies the merged versions of a boundary. A reset also clears the optimizer's state."""
         if boundary is None or not boundary.adoptions:
             return
         context = self._context
         for adoption in boundary.adoptions:
-            fragment, version = adoption.fragment, adoption.version
-            live, merged = self._live[fragment], self._version(fragment, version)
+            fragment = adoption.fragment
+            version = adoption.version
+            live = self._live[fragment]
+            merged = self._version(fragment, version)
             if boundary.is_reset:
                 self._anchors.load(live, fragment, merged)
             else:
@@ -206,6 +211,7 @@ class RetrainedLearner:
 
 
 def _resumed_loop(incarnation: IncarnationHistory, context: RunContext) -> InnerLoop:
+    """A new training loop for the incarnation's slot, at the cursor of its join."""
     joined = incarnation.joined
     loop = context.workload.loop(joined.slot)
     if joined.cursor:
@@ -221,72 +227,3 @@ def _unsupported(incarnation: IncarnationHistory, reason: str) -> UsageError:
         f"learner {incarnation.learner}, which joined at position {incarnation.incarnation}, did "
         f"not train as the built-in trainer does on this text: {reason}"
     )
-
-
-class InnerLoop(Protocol):
-    """The training loop of one learner."""
-
-    model: nn.Module
-    optimizer: torch.optim.Optimizer
-
-    @property
-    def cursor(self) -> Cursor:
-        """Where the next batch begins."""
-
-    def resume(self, cursor: Cursor) -> None:
-        """Raises UsageError for a cursor of other data."""
-
-    def step(self, sequences: int, rate: float) -> None:
-        """Trains on the first `sequences` of the next batch."""
-
-
-class Workload(Protocol):
-    """`replay retrain` has the built-in one; the study has further models."""
-
-    def model(self) -> nn.Module: ...
-
-    def loop(self, slot: int) -> InnerLoop: ...
-
-    def held_out_loss(self, model: nn.Module) -> float: ...
-
-
-@dataclass(frozen=True, slots=True)
-class BuiltInWorkload:
-    """The built-in GPT, as the built-in trainer trains it."""
-
-    run: RunConfig
-    corpus: Corpus
-
-    def model(self) -> nn.Module:
-        return build_gpt(self.run.model)
-
-    def loop(self, slot: int) -> InnerLoop:
-        return _BuiltInLoop(self.run, self.corpus, slot)
-
-    def held_out_loss(self, model: nn.Module) -> float:
-        """In nats per byte."""
-        assert isinstance(model, Gpt)
-        return held_out_loss(model, self.corpus, self.run.training.evaluate_tokens)
-
-
-class _BuiltInLoop:
-    def __init__(self, run: RunConfig, corpus: Corpus, slot: int) -> None:
-        self.model: nn.Module = build_gpt(run.model).train()
-        self.optimizer = build_optimizer(self.model, run.training)
-        self._batches = open_batches(
-            run.training, run.model.context, corpus, slot, run.first_learners
-        )
-        self._clip = run.training.clip
-
-    @property
-    def cursor(self) -> Cursor:
-        return self._batches.cursor
-
-    def resume(self, cursor: Cursor) -> None:
-        self._batches.resume(cursor)
-
-    def step(self, sequences: int, rate: float) -> None:
-        for group in self.optimizer.param_groups:
-            group["lr"] = rate
-        windows = torch.from_numpy(self._batches.next_batch()[:sequences])
-        train_one_step(self.model, self.optimizer, windows, self._clip)

@@ -31,11 +31,8 @@ from decodiloco.training.text.shards import Cursor
 from replay.errors import Differs, NotReached
 from replay.retrain.comparator import TapeComparator
 from replay.retrain.delta_encoder import DeltaEncoder
-from replay.retrain.history import (
-    IncarnationHistory,
-    TrainingHistory,
-    read_history,
-)
+from replay.retrain.history import IncarnationHistory, TrainingHistory
+from replay.retrain.history_reader import read_history
 from replay.retrain.merged_model import RetrainedModel
 from replay.retrain.recorded_machine import (
     fingerprint_differences,
@@ -45,13 +42,12 @@ from replay.retrain.recorded_machine import (
 )
 from replay.retrain.result import IncarnationResult, RetrainResult, ValidationLoss
 from replay.retrain.retrained_learner import (
-    BuiltInWorkload,
     RecomputedCheckpoint,
     RecomputedDelta,
     RetrainedLearner,
     RunContext,
-    Workload,
 )
+from replay.retrain.workload import BuiltInWorkload, Workload
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.checkpoints import deleted_checkpoint_error, is_deleted_from
@@ -88,8 +84,9 @@ class RetrainScope:
     until_merge: int | None = None  # in place of `until`
 
     def on_tape(self, run: str, records: Sequence[Envelope]) -> RetrainScope:
-        """With the last position in `until`. Raises NotReached for what the tape lacks."""
-        known = sorted({x.event.learner for x in records if isinstance(x.event, LearnerJoined)})
+        """This scope with `until` set. Raises NotReached for what the tape lacks."""
+        events = (record.event for record in records)
+        known = sorted({event.learner for event in events if isinstance(event, LearnerJoined)})
         for name in self.learners:
             if name not in known:
                 raise NotReached(
@@ -97,13 +94,17 @@ class RetrainScope:
                 )
         if self.until_merge is None:
             return replace(self, until=min(self.until or len(records), len(records)))
-        merges = {x.event.step: x.position for x in records if isinstance(x.event, FragmentMerged)}
-        if self.until_merge not in merges:
+        merge_positions = {
+            record.event.step: record.position
+            for record in records
+            if isinstance(record.event, FragmentMerged)
+        }
+        if self.until_merge not in merge_positions:
             raise NotReached(
                 f"run {run}: no merge {self.until_merge} on this tape; it has merges "
-                f"{min(merges, default=0)} to {max(merges, default=0)}"
+                f"{min(merge_positions, default=0)} to {max(merge_positions, default=0)}"
             )
-        return replace(self, until=merges[self.until_merge])
+        return replace(self, until=merge_positions[self.until_merge])
 
     def includes(self, learner: str) -> bool:
         return not self.learners or learner in self.learners
@@ -145,7 +146,7 @@ def retrain_source(
 
 
 def checked_opening(records: Sequence[Envelope], store: BlobStore, opened: RunOpened) -> Opening:
-    """Raises Differs for an invalid tape, before any training."""
+    """Reads the run's opening, and checks the tape before any training. Raises Differs."""
     opening = read_opening(store, opened)
     for _ in fold_checked(records, opening):
         pass
@@ -172,10 +173,11 @@ def retrain_tape(
     for record in records[: scope.until]:
         if isinstance(record.event, LearnerJoined) and scope.includes(record.event.learner):
             check_one_rank(record.position, record.event)
-    is_text_checked = check_text(records, corpus) | _check_cursors(records, corpus, scope)
+    is_confirmed_by_evaluation = check_text(records, corpus)
+    is_confirmed_by_cursor = _check_cursors(records, corpus, scope)
     workload = BuiltInWorkload(opening.run, corpus)
     result = train_under_tape(records, opening, store, workload, scope, report_progress)
-    result.is_text_checked = is_text_checked
+    result.is_text_checked = is_confirmed_by_evaluation or is_confirmed_by_cursor
     return result
 
 
@@ -214,7 +216,8 @@ def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
 
 def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainScope) -> bool:
     """Whether a cursor confirms this text. Raises UsageError if one names another text."""
-    text_id, is_confirmed = corpus.text_id(), False
+    text_id = corpus.text_id()
+    is_confirmed = False
     for record in records[: scope.until]:
         event = record.event
         if not isinstance(event, DeltaOffered) or not scope.includes(event.learner):
@@ -270,21 +273,29 @@ class _Retraining:
     def run(
         self, records: Sequence[Envelope], scope: RetrainScope, report_progress: ReportProgress
     ) -> None:
+        """Processes the records up to the scope's end, and evaluates the merged model."""
         result = self.result
-        result.tape_events, result.learners = len(records), tuple(sorted(set(scope.learners)))
+        result.tape_events = len(records)
+        result.learners = tuple(sorted(set(scope.learners)))
         last = len(records) if scope.until is None else min(scope.until, len(records))
         self._evaluate()
         state = initial_state(self._opening)
         for envelope in records[:last]:
             self._handle(state, envelope)
-            state, result.events = fold(state, envelope), envelope.position
+            state = fold(state, envelope)
+            result.events = envelope.position
             if isinstance(envelope.event, FragmentMerged) and scope.evaluate_merges:
                 self._evaluate(scope.evaluate_merges)
             report_progress(envelope.position, last)
         self._evaluate()
 
     def _handle(self, before: RunState, envelope: Envelope) -> None:
-        position, event = envelope.position, envelope.event
+        """Repeats what led to this record: a join, training up to a blob, or a merge.
+
+        `before` is the run's state before it. A learner outside the scope gives its stored deltas.
+        """
+        position = envelope.position
+        event = envelope.event
         match event:
             case LearnerJoined() if position in self._history.incarnations:
                 self._start_incarnation(self._history.incarnations[position])
@@ -342,27 +353,40 @@ class _Retraining:
         return moments
 
     def _train_to(self, incarnation: int, step: int) -> None:
-        learner, row = self._learners[incarnation], self.result.incarnations[incarnation]
+        """Trains an incarnation through this step, and compares each blob on the way."""
+        learner = self._learners[incarnation]
+        row = self.result.incarnations[incarnation]
         if not self.result.synthetic:
             match_torch_settings(learner.incarnation.joined.fingerprint)
         before = learner.step
         for recomputed in learner.train_to(step):
             if isinstance(recomputed, RecomputedDelta):
-                self._cursors[learner.incarnation.learner] = recomputed.cursor
-                manifest = self._comparator.choose_delta(row, recomputed)
-                if recomputed.position in self._history.merged_at:
-                    offer, encoded = recomputed.offer, recomputed.encoded
-                    self._model.add_delta(recomputed.position, offer, manifest, encoded)
-                continue
-            stored = self._stored_moments(row, recomputed)
-            if stored is not None:
-                # The moments of a diverged learner are not finite. The difference is reported.
-                with suppress(BlobCorrupt):
-                    learner.load_moments(stored)
-            if recomputed.position in self._history.checkpoint_uses:
-                self._moments[recomputed.position] = recomputed.arrays if stored is None else stored
+                self._take_delta(learner, row, recomputed)
+            else:
+                self._take_checkpoint(learner, row, recomputed)
         row.steps += learner.step - before
         row.adoptions = learner.adoptions
+
+    def _take_delta(
+        self, learner: RetrainedLearner, row: IncarnationResult, recomputed: RecomputedDelta
+    ) -> None:
+        """Compares a delta, and keeps it or the stored one if the tape merges it."""
+        self._cursors[learner.incarnation.learner] = recomputed.cursor
+        chosen = self._comparator.choose_delta(row, recomputed)
+        if recomputed.position in self._history.merged_at:
+            self._model.add_delta(recomputed.position, recomputed.offer, chosen, recomputed.encoded)
+
+    def _take_checkpoint(
+        self, learner: RetrainedLearner, row: IncarnationResult, recomputed: RecomputedCheckpoint
+    ) -> None:
+        """Compares a checkpoint, and keeps it for later joins. A differing stored one is loaded."""
+        stored = self._stored_moments(row, recomputed)
+        if stored is not None:
+            # The moments of a diverged learner are not finite. The difference is reported.
+            with suppress(BlobCorrupt):
+                learner.load_moments(stored)
+        if recomputed.position in self._history.checkpoint_uses:
+            self._moments[recomputed.position] = recomputed.arrays if stored is None else stored
 
     def _stored_moments(
         self, row: IncarnationResult, recomputed: RecomputedCheckpoint
@@ -372,11 +396,13 @@ class _Retraining:
         A checkpoint that is deleted, or was only on a disk, may differ only in RNG state; the
         deltas that follow it decide.
         """
-        event, run = recomputed.stored, self._opening.run
+        event = recomputed.stored
+        run = self._opening.run
         is_identical = recomputed.encoded.manifest == event.manifest
         is_written = recomputed.position in self._history.incarnations[event.incarnation].written
         key = key_of_checkpoint(run.name, event)
-        if is_written and not is_identical and self._store.size(key) is None:
+        differs_from_disk = is_written and not is_identical
+        if differs_from_disk and self._store.size(key) is None:
             self.result.checkpoints_on_disks += 1
             return None
         if is_identical or not is_deleted_from(self._store, run, event):
@@ -393,6 +419,7 @@ class _Retraining:
             del self._learners[incarnation]
 
     def _merge(self, before: RunState, position: int, event: FragmentMerged) -> None:
+        """Recomputes a merge, compares it, and advances the model. Raises Differs."""
         order = self._model.merge_order(before, event)
         recomputed = self._model.merge(order, position)
         if recomputed.left_out and not self.result.synthetic:
@@ -406,12 +433,14 @@ class _Retraining:
 
     def _evaluate(self, every_merges: int = 1) -> None:
         """Records the merged model's loss if it is due, at most once per merge."""
-        step, losses = self._opening.step + self.result.merges_made, self.result.losses
-        if step % every_merges or (losses and losses[-1].step == step):
+        merge = self._opening.step + self.result.merges_made
+        losses = self.result.losses
+        is_recorded = bool(losses) and losses[-1].step == merge
+        if merge % every_merges or is_recorded:
             return
         load_parameters(self._evaluated, self._opening.layout.join(self._model.tensors()))
         loss = self._workload.held_out_loss(self._evaluated)
-        losses.append(ValidationLoss(step, self._tokens, loss))
+        losses.append(ValidationLoss(merge, self._tokens, loss))
 
 
 def check_reproducible(run: RunConfig) -> None:

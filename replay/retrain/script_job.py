@@ -28,7 +28,7 @@ class ScriptJob:
 
 @dataclass(frozen=True, slots=True)
 class ScriptOutcome:
-    """Unless it `is_complete`, the script has ended before its job."""
+    """What a job has found. Unless it `is_complete`, the script has ended before its last step."""
 
     row: IncarnationResult
     first_difference: RetrainDifference | None
@@ -39,7 +39,7 @@ class ScriptOutcome:
 
 @dataclass(frozen=True, slots=True)
 class JobFolder:
-    """It holds one job at a time, and keeps the tape and the recomputed checkpoints."""
+    """A folder with one job at a time, the tape, and the recomputed checkpoints."""
 
     path: Path
 

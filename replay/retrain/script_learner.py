@@ -31,7 +31,8 @@ from decodiloco.store.keys import checkpoint_key, key_of_buffers, manifests_of
 from decodiloco.store.run.opening import Opening
 from replay.retrain.comparator import TapeComparator
 from replay.retrain.delta_encoder import DeltaEncoder
-from replay.retrain.history import StepBoundary, read_history
+from replay.retrain.history import StepBoundary
+from replay.retrain.history_reader import read_history
 from replay.retrain.recorded_machine import (
     fingerprint_differences,
     had_varying_kernels,
@@ -47,11 +48,15 @@ ByFragment = Callable[[int], bool]
 
 
 class ScriptLearner:
-    """Call `load` first. Its methods raise BlobMissing for what the store no longer has."""
+    """Does to a script's model what its recorded incarnation did. Call `load` first.
+
+    Its methods raise BlobMissing for what the store no longer has.
+    """
 
     def __init__(self, folder: JobFolder, trained: UserModel) -> None:
         self._folder = folder
-        self._job = job = folder.read_job()
+        job = folder.read_job()
+        self._job = job
         self._records = folder.read_tape()
         self._store = open_store(job.store, job.store_endpoint)
         self._recomputed = open_store(folder.path.as_uri())  # checkpoints
@@ -82,7 +87,7 @@ class ScriptLearner:
         self._comparator = TapeComparator(self.opening, self._reader, self._result)
 
     def load(self) -> None:
-        """As a join does: the versions, then a checkpoint, then the running statistics."""
+        """Loads what the join did: the versions, then a checkpoint, then the running statistics."""
         for fragment, version in enumerate(self.incarnation.joined.versions):
             self.tensors.adopt(fragment, self._fetch(fragment, version), None, overwrite=True)
         if self.incarnation.moments_position:
@@ -105,7 +110,7 @@ class ScriptLearner:
         if boundary.checkpoint is not None:
             position, stored = boundary.checkpoint
             take = self._encoder.take_residual
-            self._checkpoint_residuals = {at: take(at) for at in stored.residuals}
+            self._checkpoint_residuals = {residual: take(residual) for residual in stored.residuals}
             if position in self._job.checkpoints:
                 self.capture()
         self.is_at_last_step = self._step >= self._job.last_step
@@ -113,18 +118,23 @@ class ScriptLearner:
     def adopt(self, is_due: ByFragment) -> None:
         """Applies those of the current step's merges whose fragment is due."""
         boundary = self._boundary
-        for each in boundary.adoptions:
-            if is_due(each.fragment):
-                version = self._fetch(each.fragment, each.version)
-                self.tensors.adopt(each.fragment, version, each.merged_step, boundary.is_reset)
+        for adoption in boundary.adoptions:
+            if is_due(adoption.fragment):
+                fragment = adoption.fragment
+                version = self._fetch(fragment, adoption.version)
+                self.tensors.adopt(fragment, version, adoption.merged_step, boundary.is_reset)
                 self._row.adoptions += 1
 
     def show(self, merge: int) -> None:
+        """Puts the merged weights as of this merge into the model, as for an evaluation."""
         versions = enumerate(self._versions.at_merge(merge))
         self.tensors.show_merged({index: self._fetch(index, number) for index, number in versions})
 
     def capture(self) -> None:
-        """Its digest differs if a generator is not seeded. The deltas show whether that matters."""
+        """Recomputes the current step's checkpoint, and saves it for a later incarnation.
+
+        Its digest differs if a generator is not seeded. The deltas show whether that matters.
+        """
         assert self._boundary.checkpoint is not None
         position, stored = self._boundary.checkpoint
         extra = residuals_to_arrays(self._checkpoint_residuals)
@@ -145,6 +155,7 @@ class ScriptLearner:
         return self.incarnation.boundaries.get(self._step) or StepBoundary()
 
     def _compare(self, position: int, offer: DeltaOffered, script_step: int) -> None:
+        """Recomputes a delta and compares it. The first difference names the script's step."""
         copy = self.tensors.copy(offer.fragment, self._step)
         encoded = self._encoder.encode(copy.value, position, offer)
         if position > self._job.compared_position:
@@ -164,16 +175,20 @@ class ScriptLearner:
         return self.tensors.download(blobs, fragment, Version(*name.weights_blob), None)
 
     def _restore(self, position: int) -> None:
-        stored, run = self._history.checkpoints[position], self.opening.run
-        place, manifests = self._store, [stored.manifest, *stored.parts]
+        """Loads the checkpoint at this position: a recomputed one, or else the stored one."""
+        stored = self._history.checkpoints[position]
+        run = self.opening.run
+        store = self._store
+        manifests = [stored.manifest, *stored.parts]
         if recomputed := self._folder.read_manifest(position):
-            place, manifests = self._recomputed, [recomputed]
+            store = self._recomputed
+            manifests = [recomputed]
         blobs = [
             (checkpoint_key(run.name, stored.learner, stored.learner_step, manifest), manifest)
             for manifest in manifests
         ]
         is_own = self.incarnation.joined.moments.source == "own"
-        loaded = self.tensors.read_checkpoint(place, blobs, is_own)
+        loaded = self.tensors.read_checkpoint(store, blobs, is_own)
         wanted = [*map(self._residual_at, stored.residuals)] if is_own else []
         self._encoder.residuals |= residuals_from_arrays(
             loaded.value.extra, wanted, self.opening.layout, run.codecs.delta
@@ -186,15 +201,17 @@ class ScriptLearner:
         return Residual(position, offer.fragment, offer.learner_step)
 
     def _load_statistics(self) -> None:
-        events = self.opening.buffers, *(x.event for x in self._records[: self._job.incarnation])
-        stored = [each for each in events if isinstance(each, BuffersStored)]
+        """Loads the newest running statistics, as of BatchNorm, from before the join."""
+        earlier = (record.event for record in self._records[: self._job.incarnation])
+        events = self.opening.buffers, *earlier
+        stored = [event for event in events if isinstance(event, BuffersStored)]
         if not stored:
             return
-        newest = max(stored, key=lambda each: each.step)
+        newest = max(stored, key=lambda event: event.step)
         with suppress(BlobMissing):  # few scripts train with them, and then the deltas show it
             key = key_of_buffers(self.opening.run.name, newest)
             arrays = read_tensors(self._store, key, newest.manifest)
-            self.tensors.write_statistics({name: each.tobytes() for name, each in arrays.items()})
+            self.tensors.write_statistics({name: array.tobytes() for name, array in arrays.items()})
 
 
 class RecordedVersions:
@@ -205,7 +222,8 @@ class RecordedVersions:
         self._names = [[state.version_name(index)] for index in range(opening.layout.fragments)]
         self._merges: list[list[int]] = [[] for _ in self._names]  # of each later version
         for record in records:
-            if isinstance(event := record.event, FragmentMerged):
+            event = record.event
+            if isinstance(event, FragmentMerged):
                 names = self._names[event.fragment]
                 names.append(names[-1].after(event.round, manifests_of(event)))
                 self._merges[event.fragment].append(event.step)
@@ -215,5 +233,6 @@ class RecordedVersions:
         return names[version - names[0].version]
 
     def at_merge(self, merge: int) -> list[int]:
+        """The version that each fragment had after this merge."""
         fragments = zip(self._names, self._merges, strict=True)
         return [names[bisect_right(merges, merge)].version for names, merges in fragments]

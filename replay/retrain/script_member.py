@@ -29,7 +29,7 @@ DONE_EXIT_CODE = 75  # not 0, so that a shell does not go on to what follows a w
 
 
 class RetrainedMember:
-    """Its constructor loads what the incarnation began with."""
+    """Answers a session from an incarnation's journal. It begins with what that had loaded."""
 
     hang_report = None
 
@@ -37,11 +37,14 @@ class RetrainedMember:
         if has_ranks():
             raise UsageError("retraining runs one rank; start the script without torchrun")
         _shorten_own_warnings()
-        self._learner = learner = ScriptLearner(JobFolder(Path(folder)), trained)
-        joined, parent = learner.incarnation.joined, learner.opening.parent
+        learner = ScriptLearner(JobFolder(Path(folder)), trained)
+        self._learner = learner
+        joined = learner.incarnation.joined
+        parent = learner.opening.parent
         self._entries = deque(decode_journal(bytes(learner.incarnation.journal)))
         self._entry = self._entries[0]
-        self._late = {(each.step, index) for each in self._entries for index in each.adopted}
+        # The steps and fragments of the merges that were applied only after an evaluation.
+        self._late = {(entry.step, index) for entry in self._entries for index in entry.adopted}
         self._was_quit = False
         self._step = 0
         self._call = STEP_CALL
@@ -68,6 +71,7 @@ class RetrainedMember:
             learner.load()
 
     def step(self, report: StepReport) -> None:
+        """Repeats what the learner did after this step. Ends the process when the job is done."""
         learner = self._learner
         if learner.is_at_last_step:  # it has not left here, so its checkpoint is as good as it gets
             self._exit()
@@ -88,19 +92,21 @@ class RetrainedMember:
         raise AssertionError("`step` passes the holds of the journal, so the view is never held")
 
     def end_training(self, ending: Ending, global_step: int) -> None:
-        """The remaining deltas are those of idle steps."""
+        """Compares the remaining deltas, which are those of idle steps, and ends the process."""
         with self._reading_store():
             while not self._learner.is_at_last_step:
                 self._learner.end_step(self.view.script_step, lambda _: False)
         self._exit()
 
     def show_merged(self) -> None:
+        """Shows the merge that the learner has evaluated at this call."""
         has_entry = self._follow_journal(next_call(self._call))
         if has_entry and self._entry.shown_merge is not None:
             with self._reading_store():
                 self._learner.show(self._entry.shown_merge)
 
     def hide_merged(self) -> None:
+        """Returns to the learner's own weights, and applies the merges that came meanwhile."""
         self._learner.tensors.show_own()
         if self._follow_journal(next_call(self._call)):
             with self._reading_store():
@@ -112,7 +118,10 @@ class RetrainedMember:
     report_result = conclude
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
-        """A leaving learner makes its checkpoint only now, after further lines of the script."""
+        """Writes the outcome, after a second try at a checkpoint that did not match.
+
+        A leaving learner makes its checkpoint only now, after further lines of the script.
+        """
         if self._learner.has_unmatched_checkpoint:
             self._learner.capture()
         self._end()

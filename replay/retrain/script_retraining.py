@@ -26,7 +26,8 @@ from decodiloco.process.signals import interrupting_signals
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import key_of_checkpoint
 from replay.errors import BeyondHorizon
-from replay.retrain.history import IncarnationHistory, TrainingHistory, read_history
+from replay.retrain.history import IncarnationHistory, TrainingHistory
+from replay.retrain.history_reader import read_history
 from replay.retrain.recorded_machine import fingerprint_gpus, fingerprint_threads
 from replay.retrain.result import RetrainResult
 from replay.retrain.retraining import RetrainScope, check_one_rank, checked_opening
@@ -47,7 +48,10 @@ ENDED_EARLY_ADVICE = (
 def retrain_script(
     source: TapeSource, scope: RetrainScope, command: Sequence[str], notify: Notify
 ) -> RetrainResult:
-    """Raises UsageError before the command starts if an incarnation cannot be retrained."""
+    """Runs the command in a sandbox for each incarnation of the scope, and collects the results.
+
+    Raises UsageError before the command starts if an incarnation cannot be retrained.
+    """
     source = source.as_far_as_recorded(notify)  # an incident may have killed the whole run
     records = list(source.envelopes())
     opened = opening_event(records[0] if records else None, source)
@@ -81,13 +85,16 @@ def retrain_script(
 def plan_jobs(
     history: TrainingHistory, scope: RetrainScope, store: BlobStore, run: str, endpoint: str | None
 ) -> list[ScriptJob]:
-    """In the order of their joins. It plans from the last, which may need earlier ones."""
+    """The incarnations to retrain, in the order of their joins, each with its last step.
+
+    It plans from the last one, which may need a checkpoint of an earlier one.
+    """
     assert scope.until is not None
     jobs = []
     needed: dict[int, list[int]] = defaultdict(list)  # checkpoints, by their incarnation
     endpoint = endpoint if store.url.startswith("s3://") else None
     for position, incarnation in sorted(history.incarnations.items(), reverse=True):
-        steps = [history.checkpoints[each].learner_step for each in needed[position]]
+        steps = [history.checkpoints[checkpoint].learner_step for checkpoint in needed[position]]
         if scope.includes(incarnation.learner):
             steps += _offered_steps(incarnation, scope.until)
         if not steps:
@@ -109,6 +116,7 @@ def _offered_steps(incarnation: IncarnationHistory, until: int) -> Iterator[int]
 
 
 def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) -> None:
+    """Raises UsageError unless the tape has the steps of this incarnation's script."""
     if history.is_synthetic:
         raise UsageError(
             "a synthetic tape has no script's steps; to train a script under its failures, pass "
@@ -123,6 +131,7 @@ def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) ->
 
 
 def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
+    """The line that says what a job retrains."""
     steps = f"steps {incarnation.joined.learner_step + 1} to {job.last_step}"
     parts = [f"retraining {steps} of learner {incarnation.learner}"]
     last_offers = incarnation.boundaries[job.last_step].offers.values()
@@ -152,7 +161,10 @@ def script_variables(
 def _checked(
     outcome: ScriptOutcome | None, command: Sequence[str], status: int, notify: Notify
 ) -> ScriptOutcome:
-    """Raises for a script that has ended early, unless the report has a difference to show."""
+    """Returns a job's outcome, or raises if the script has ended before its last step.
+
+    An early end is only noted if the report has a difference to show.
+    """
     line = f"`{shlex.join(command)}`"
     if outcome is None and not status:
         raise UsageError(f"{line} ended without joining; pass the command that trained the run")
@@ -169,6 +181,7 @@ def _checked(
 
 
 def _add_outcome(result: RetrainResult, outcome: ScriptOutcome) -> None:
+    """Adds a job's row and first difference to the result. Raises if it lacked a blob."""
     row = outcome.row
     if outcome.missing_blob and result.horizon.position:
         raise BeyondHorizon(

@@ -10,7 +10,7 @@ import pytest
 from decodiloco.config.changes import settings_at
 from decodiloco.store.run.stored_opening import read_opening
 from replay import open_tape
-from replay.retrain.history import read_history
+from replay.retrain.history_reader import read_history
 from replay.tape.source import find_source
 from streams import events
 from tests.chaos.cluster import ForkedCluster

@@ -11,7 +11,7 @@ import pytest
 
 from decodiloco.session import at_exit
 from decodiloco.store.backends.open_store import open_store
-from replay.retrain.history import read_history
+from replay.retrain.history_reader import read_history
 from replay.retrain.retraining import RetrainScope
 from replay.retrain.script_job import JobFolder
 from replay.retrain.script_retraining import plan_jobs, script_variables

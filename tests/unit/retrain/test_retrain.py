@@ -21,12 +21,8 @@ from decodiloco.store.blobs import Part
 from decodiloco.training.text.corpus import Corpus
 from replay.errors import Differs
 from replay.retrain.recorded_machine import fingerprint_fields
-from replay.retrain.result import (
-    RetrainResult,
-    report_lines,
-    result_as_json,
-    verdict,
-)
+from replay.retrain.report import report_lines, result_as_json, verdict
+from replay.retrain.result import RetrainResult
 from replay.retrain.retraining import RetrainScope, retrain_tape
 from streams.codec import pack
 from streams.envelope import Envelope

@@ -4,7 +4,7 @@ import pytest
 
 from decodiloco.learner.machine import checkpoints
 from replay.errors import Differs
-from replay.retrain.result import report_lines
+from replay.retrain.report import report_lines
 from streams.events import CheckpointStored, CheckpointWritten, LearnerJoined
 from tests.support.builders import manifest
 from tests.support.trained_run import TrainedRun, sample_trained_run, small_run

@@ -12,17 +12,16 @@ from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.learner.machine.state import RunClock
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
-from replay.retrain.history import AdoptedVersion, BatchSizes, TrainingHistory, read_history
+from replay.retrain.history import AdoptedVersion, BatchSizes, TrainingHistory
+from replay.retrain.history_reader import read_history
 from replay.retrain.recorded_machine import fingerprint_differences, fingerprint_threads
+from replay.retrain.report import report_lines, result_as_json, verdict
 from replay.retrain.result import (
     ComparisonCount,
     DeltaDistance,
     IncarnationResult,
     RetrainResult,
     delta_distance,
-    report_lines,
-    result_as_json,
-    verdict,
 )
 from streams.event_parts import Moments
 from streams.events import Event

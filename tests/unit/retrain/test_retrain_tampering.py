@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from replay.errors import Differs
-from replay.retrain.result import report_lines, verdict
+from replay.retrain.report import report_lines, verdict
 from streams.errors import UsageError
 from streams.events import (
     CheckpointStored,
