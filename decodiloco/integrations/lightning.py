@@ -115,7 +115,6 @@ class LightningLearner(_EitherCallback):
         return self._feed
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
-        """Remembers the trainer. Under `up --check`, also shortens its training."""
         self._trainer = trainer
         if Launch.read().check and stage == "fit":
             from decodiloco.integrations.checked_trainers import check_lightning
