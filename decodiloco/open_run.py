@@ -20,6 +20,7 @@ from decodiloco.config.recipe import with_preset
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS
 from decodiloco.connect.backends import Backends, disk_folder, open_backends, opened_store
+from decodiloco.connect.retries import retry_denied
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.errors import warn
@@ -35,7 +36,6 @@ from decodiloco.fragments.untrained import (
     add_shards,
     untrained_shards,
 )
-from decodiloco.health.waits import retry_denied
 from decodiloco.learner.joining import as_config, read_opening, read_run_opened
 from decodiloco.learner.ranks.sharding import open_on_root
 from decodiloco.learner.ranks.wire import Wire, find_group, prefixed

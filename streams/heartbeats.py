@@ -5,7 +5,8 @@ A heartbeat may be lost, duplicated or late, and nothing waits for one.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Literal, Protocol
 
 from streams.codec import pack, unpack
@@ -89,3 +90,12 @@ def decode_heartbeat(role: str, sender: str, payload: bytes) -> Heartbeat | None
         if not isinstance(name, str) or not is_valid_value:
             return None
     return Heartbeat(role, sender, values)
+
+
+async def send_heartbeats(
+    heartbeats: Heartbeats, heartbeat: Callable[[], Heartbeat], every_seconds: float
+) -> None:
+    """Sends heartbeats until cancelled."""
+    while True:
+        await heartbeats.send(heartbeat())
+        await asyncio.sleep(every_seconds)

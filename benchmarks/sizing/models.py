@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.machine import describe_machine, machine
 from benchmarks.markdown import row, table, write_page
 from benchmarks.turns import ROOT
-from decodiloco.health.problems import format_size
+from decodiloco.process.units import format_size
 
 PAGE = ROOT / "docs" / "explanation" / "sizing.md"
 RESULTS = PAGE.with_suffix("") / "sizing.json"

@@ -1,1 +1,1 @@
-"""Finds a run, connects to its tape and store, and checks that the tape is current."""
+"""Finds a run, connects to its tape and store, checks the tape, and waits while a server fails."""

@@ -18,10 +18,11 @@ from typing import NamedTuple
 
 from decodiloco.config.times import ARCHIVE_STOP_SECONDS_MAX
 from decodiloco.connect.archive import encode_archive_segment, newest_segment
+from decodiloco.connect.retries import DenialLimit, retry_denied
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
 from decodiloco.connect.tape_check import ComparisonSchedule, compare_with_store
+from decodiloco.connect.waits import Waits
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from decodiloco.health.waits import DenialLimit, Waits, retry_denied
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import stop_on_signal
 from decodiloco.store.blobs import BlobStore

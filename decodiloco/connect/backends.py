@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decodiloco.config import Config
+from decodiloco.connect.retries import retry_unreachable
 from decodiloco.errors import ConfigInvalid
-from decodiloco.health.waits import retry_unreachable
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.signals import first_error
 from decodiloco.store.backends.open_store import open_store

@@ -21,8 +21,8 @@ from decodiloco.errors import (
     StoreUnreachable,
     TextLate,
 )
-from decodiloco.health.problems import format_age
 from decodiloco.process.logs import get_logger
+from decodiloco.process.units import format_age
 from streams.access.invitation import Invitation, read_invitation
 from streams.errors import InvitationRevoked, RunForked, ServerUnreachable, TransientError
 

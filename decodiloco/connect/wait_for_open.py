@@ -11,10 +11,10 @@ from functools import partial
 from decodiloco.config import Config
 from decodiloco.config.times import OPEN_POLL_SECONDS
 from decodiloco.connect.backends import Backends, connect_role, opened_store
+from decodiloco.connect.retries import retry_denied, retry_unreachable
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from decodiloco.health.waits import retry_denied, retry_unreachable
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.store.keys import prefixes_of

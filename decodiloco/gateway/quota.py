@@ -12,8 +12,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from decodiloco.health.problems import format_size
 from decodiloco.process.logs import get_logger
+from decodiloco.process.units import format_size
 from decodiloco.retention.budget import free_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.keys import prefixes_of

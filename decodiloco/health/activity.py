@@ -60,7 +60,7 @@ class RecentRefusal:
 
 @dataclass(slots=True)
 class RunActivity:
-    """`round_seconds` is the time that the newest merged round took."""
+    """What the events so far say of a run. `round_seconds` is the last merged round's length."""
 
     position: int = 0
     time_seconds: float = 0.0
@@ -81,9 +81,12 @@ class RunActivity:
 
     def apply(self, envelope: Envelope) -> None:
         """Apply the next event."""
-        self.position, self.time_seconds = envelope.position, envelope.time_seconds
+        self.position = envelope.position
+        self.time_seconds = envelope.time_seconds
         if envelope.fence != self.fence:
-            self.leader, self.fence, self.term_merges = envelope.writer, envelope.fence, 0
+            self.leader = envelope.writer
+            self.fence = envelope.fence
+            self.term_merges = 0
         self.growth.apply(envelope)
         self.differences.apply(envelope.event, self.step if self.phase == "closed" else None)
         match event := envelope.event:
@@ -109,8 +112,7 @@ class RunActivity:
             case events.DeltaRefused():
                 self._on_refused_offer(event)
             case events.MessageRefused():
-                sender = "".join(event.source.split(".")[3:4]) or event.source
-                self._refuse(sender, event.reason, event.count)
+                self._refuse(_sender_of(event.source), event.reason, event.count)
             case events.HardshipInjected(hardship="kill") if event.target in self.learners:
                 self.learners[event.target].may_have_died = True
             case events.SyncerTookOver():  # as when the host of all of them was restarted
@@ -121,23 +123,25 @@ class RunActivity:
             case events.RunClosing():
                 self.phase = "closing"
             case events.RunClosed():
-                self.phase, self.step = "closed", event.step
+                self.phase = "closed"
+                self.step = event.step
             case _:
                 pass
 
     def compact(self, pending_offers: Iterable[int]) -> None:
         """Drop all other offers, and the refusals that are too old to be a problem."""
         known = self._offered_by
-        self._offered_by = {each: known[each] for each in pending_offers if each in known}
+        self._offered_by = {offer: known[offer] for offer in pending_offers if offer in known}
         since_seconds = self.time_seconds - PROBLEM_RECENT_SECONDS
-        recent = (each for each in self.refusals if each.seconds >= since_seconds)
+        recent = (refusal for refusal in self.refusals if refusal.seconds >= since_seconds)
         self.refusals = deque(recent, REFUSALS_KEPT_MAX)
 
     def _on_refused_offer(self, event: events.DeltaRefused) -> None:
-        """It revives a lost learner, unless it comes from another incarnation."""
+        """Notes a refusal that is not harmless. A lost learner's own delta shows that it lives."""
         known = self.learners.get(event.learner)
         is_own = not event.reason.startswith(("old incarnation", "unknown incarnation"))
-        if known is not None and known.status == "lost" and is_own:
+        was_lost = known is not None and known.status == "lost"
+        if was_lost and is_own:
             self._see(event.learner, "live")
         if known is not None and event.reason.startswith(events.STALE_REFUSAL):
             # After a pause, such as an evaluation, each fragment may be too old once.
@@ -150,7 +154,8 @@ class RunActivity:
 
     def _see(self, name: str, status: str) -> Presence:
         learner = self.learners.setdefault(name, Presence(status))
-        learner.status, learner.seen_seconds = status, self.time_seconds
+        learner.status = status
+        learner.seen_seconds = self.time_seconds
         return learner
 
     def _round(self, number: int) -> RoundProgress:
@@ -161,6 +166,7 @@ class RunActivity:
         self.refusals.append(refusal)
 
     def _on_join(self, name: str) -> None:
+        """Marks the learner as live, and notes the time if the join replaces a live incarnation."""
         known = self.learners.get(name)
         was_live = known is not None and known.status == "live" and not known.may_have_died
         learner = self._see(name, "live")
@@ -170,6 +176,7 @@ class RunActivity:
             learner.replaced_seconds = times[-REPLACEMENTS_KEPT_MAX:]
 
     def _on_offer(self, offer: events.DeltaOffered) -> None:
+        """Notes who has sent a delta, and that this learner has answered its round."""
         self._see(offer.learner, "live").stale_fragments -= {offer.fragment}
         if offer.round in self.rounds:
             self.rounds[offer.round].answered.add(offer.learner)
@@ -178,17 +185,26 @@ class RunActivity:
             self._offered_by = dict(list(self._offered_by.items())[OFFERS_KEPT_MAX // 2 :])
 
     def _on_merge(self, merge: events.FragmentMerged | events.MergeAbandoned) -> None:
+        """Counts excluded deltas as refusals. A successful merge also ends its round."""
         round_ = self._round(merge.round)
         round_.is_merging = False
-        for each in merge.left_out:
-            sender = self._offered_by.pop(each.position, f"position {each.position}")
+        for excluded in merge.left_out:
+            sender = self._offered_by.pop(excluded.position, f"position {excluded.position}")
             round_.answered.discard(sender)
-            self._refuse(sender, each.reason)
+            self._refuse(sender, excluded.reason)
         if isinstance(merge, events.FragmentMerged):
-            self.step, self.term_merges = merge.step, self.term_merges + 1
+            self.step = merge.step
+            self.term_merges += 1
             self.clipped.pop(merge.fragment, None)
             if merge.clipped:
                 self.clipped[merge.fragment] = sanitize(merge.clipped)
             self.round_seconds = self.time_seconds - self.rounds.pop(merge.round).opened_seconds
             for position in merge.contributions:
                 self._offered_by.pop(position, None)
+
+
+def _sender_of(source: str) -> str:
+    """The id in an inbox subject, which is its fourth word. Any other source stays as it is."""
+    words = source.split(".")
+    sender = words[3] if len(words) > 3 else ""
+    return sender or source

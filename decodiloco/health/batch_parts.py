@@ -34,7 +34,7 @@ _ADVICE: Mapping[PartLimit, str] = {
 
 
 def part_text(part: BatchPart) -> str:
-    """Follows "takes"."""
+    """A learner's part of the batch and of the steps, in words that follow "takes"."""
     sizes = []
     if part.batches < part.script_batches:
         sizes.append(f"{part.batches:g} of {part.script_batches} accumulated batches")
@@ -42,7 +42,8 @@ def part_text(part: BatchPart) -> str:
         sizes.append(f"{part.rows} of {part.script_rows} rows")
     batch = " with ".join(sizes) or "the whole batch"
     batch += _optimizer_changes(part)
-    if 0.85 < part.steps < 1.25:
+    has_about_all_steps = 0.85 < part.steps < 1.25
+    if has_about_all_steps:
         return f"{batch}, and all of the script's steps{_norm_cost(part)}"
     if part.steps > 1:
         return f"{batch}, and {part.steps:.1f} times the steps, because of here.batch_size_max"
@@ -86,9 +87,10 @@ def part_lines(parts: Mapping[str, BatchPart]) -> list[str]:
     groups = defaultdict(list)
     for learner in sorted(parts):
         groups[part_text(parts[learner])].append(learner)
-    return [
-        f"learners {', '.join(ids)} each take {text}"
-        if ids[1:]
-        else f"learner {ids[0]} takes {text}"
-        for text, ids in groups.items()
-    ]
+    lines = []
+    for text, ids in groups.items():
+        if len(ids) > 1:
+            lines.append(f"learners {', '.join(ids)} each take {text}")
+        else:
+            lines.append(f"learner {ids[0]} takes {text}")
+    return lines

@@ -28,10 +28,11 @@ class DiskSpace:
 
 @dataclass(slots=True)
 class GrowthMeter:
-    """`blob_bytes` are those that the applied events name, minus those that were deleted.
+    """Measures how fast a run's store and log grow.
 
-    `checkpoints_kept` and `keep_merges` are the run's retention; 0 keeps all. `end_merges` is
-    the number of merges in the whole run; 0 if it is unknown.
+    `blob_bytes` are those that the applied events name, minus those that were deleted.
+    `checkpoints_kept` and `keep_merges` are the run's retention; 0 keeps all. `end_merges` is the
+    number of merges in the whole run; 0 if it is unknown.
     """
 
     blob_bytes: int = 0
@@ -47,21 +48,30 @@ class GrowthMeter:
     _kept_events: int = 0  # below the horizon; nearly all are the versions of older states
     _checkpoints: dict[str, list[int]] = field(default_factory=dict)
     _stored_bytes: dict[int, int] = field(default_factory=dict)  # one whole version, by fragment
+    # Each is a time, with `blob_bytes` and the tape's position then.
     _samples: deque[tuple[float, int, int]] = field(default_factory=deque)
 
     def apply(self, envelope: Envelope) -> None:
         """Count the next event."""
         self.blob_bytes = min(BLOB_BYTES_MAX, self.blob_bytes + self._count(envelope.event))
-        self._position, now = envelope.position, envelope.time_seconds
+        self._position = envelope.position
         if isinstance(envelope.event, events.RoundOpened):  # the wait for learners is no growth
-            if not self._samples or now - self._samples[-1][0] >= RATE_WINDOW_SECONDS:
-                self._samples.append((now, self.blob_bytes, self._position))
-            while now - self._samples[0][0] > GROWTH_WINDOW_SECONDS:
-                self._samples.popleft()
+            self._sample(envelope.time_seconds)
+
+    def _sample(self, now_seconds: float) -> None:
+        """Adds a sample if the last one is old enough, and drops those outside the window."""
+        if not self._samples or now_seconds - self._sample_seconds(-1) >= RATE_WINDOW_SECONDS:
+            self._samples.append((now_seconds, self.blob_bytes, self._position))
+        while now_seconds - self._sample_seconds(0) > GROWTH_WINDOW_SECONDS:
+            self._samples.popleft()
+
+    def _sample_seconds(self, index: int) -> float:
+        seconds, _, _ = self._samples[index]
+        return seconds
 
     def per_day(self, now_seconds: float) -> tuple[float, float] | None:
         """Blob bytes and events a day at the rate of the last hour; None if it is too early."""
-        if not self._samples or now_seconds - self._samples[0][0] < RATE_WINDOW_SECONDS:
+        if not self._samples or now_seconds - self._sample_seconds(0) < RATE_WINDOW_SECONDS:
             return None
         for seconds, blob_bytes, position in self._samples:
             if RATE_WINDOW_SECONDS <= now_seconds - seconds <= GROWTH_WINDOW_SECONDS:
@@ -75,13 +85,16 @@ class GrowthMeter:
         return 0.0, 0.0
 
     def _bytes_to_end(self) -> float:
-        """A run that ends within the day stores only its remaining merges."""
+        """The bytes that the run's remaining merges will add; infinite if its end is unknown."""
         if not (self.end_merges and self._merges):
             return float("inf")
         return (self.blob_bytes + self._swept_bytes) * (self.end_merges / self._merges - 1)
 
     def _bytes_to_plateau(self) -> float:
-        """With retention the store holds about twice `keep_merges` merges, and older states."""
+        """The bytes until retention stops the store's growth; infinite if it does not.
+
+        With retention the store holds about twice `keep_merges` merges, and older states.
+        """
         if not (self.keep_merges and self._merges):
             return float("inf")
         merge_bytes = (self.blob_bytes + self._swept_bytes) / self._merges
@@ -102,24 +115,25 @@ class GrowthMeter:
                 self._merges += 1
                 names = stored_names(event.stored == "whole", event.patch is not None)
                 blobs = [getattr(event, name) for name in names]
-                size_bytes: int = sum(each.bytes for each in blobs if each)
+                size_bytes: int = sum(blob.bytes for blob in blobs if blob)
                 self._version_bytes += size_bytes
                 return size_bytes
             case events.VersionStored():
                 blobs = [event.parameters, event.momentum, event.residual]
-                size_bytes = sum(each.bytes for each in blobs if each)
+                size_bytes = sum(blob.bytes for blob in blobs if blob)
                 self._stored_bytes[event.fragment] = size_bytes
                 return 0 if event.replaces else size_bytes
             case events.HorizonRaised():
                 self._kept_events = len(event.kept)
                 return 0
             case events.CheckpointStored():
-                size_bytes = sum(each.bytes for each in (event.manifest, *event.parts))
+                size_bytes = sum(blob.bytes for blob in (event.manifest, *event.parts))
                 if not self.checkpoints_kept:
                     return size_bytes
                 kept = self._checkpoints.setdefault(event.learner, [])
                 kept.append(size_bytes)
-                return size_bytes - (kept.pop(0) if len(kept) > self.checkpoints_kept else 0)
+                deleted_bytes = kept.pop(0) if len(kept) > self.checkpoints_kept else 0
+                return size_bytes - deleted_bytes
             case events.RunOpened():
                 return event.opening.bytes
             case events.StoreSwept():

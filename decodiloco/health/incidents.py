@@ -11,7 +11,10 @@ from decodiloco.health.loss_spikes import LossSpike
 
 @dataclass(slots=True)
 class Incident:
-    """`clean_step` is the merge to roll back to; `learners` are in the order of their spikes."""
+    """Loss spikes with one cause.
+
+    `clean_step` is the merge to roll back to; `learners` are in the order of their spikes.
+    """
 
     clean_step: int
     learners: SpikeGroup = field(default_factory=dict)
@@ -20,8 +23,8 @@ class Incident:
     @property
     def recovered_step(self) -> int | None:
         """The merge at which the last of its losses was back to normal."""
-        ends = [each.recovered_step for each in self.learners.values()]
-        return _latest([*ends, *(each.recovered_step for each in self.validation)])
+        ends = [spike.recovered_step for spike in self.learners.values()]
+        return _latest([*ends, *(spike.recovered_step for spike in self.validation)])
 
     @property
     def data_step(self) -> int | None:
@@ -29,16 +32,18 @@ class Incident:
 
         A learner's loss also falls when it has learned wrong labels, so validation must agree.
         """
-        ends = [each.recovered_step for each in self.learners.values()]
-        ends += [each.recovered_step or each.turned_step for each in self.validation]
+        ends = [spike.recovered_step for spike in self.learners.values()]
+        ends += [spike.recovered_step or spike.turned_step for spike in self.validation]
         return _latest(ends)
 
 
 def find_incidents(training: LearnerSpikeDetector, spikes: Sequence[LossSpike]) -> list[Incident]:
-    """Oldest first. Each of the validation loss's `spikes` is in exactly one."""
+    """The incidents, oldest first. Each of the validation loss's `spikes` is in exactly one."""
     incidents = [incident for group in training.groups if (incident := _incident_of(group))]
     for spike in spikes:
-        related = (each for each in incidents if _is_related(each, spike, training.related_merges))
+        related = (
+            known for known in incidents if _is_related(known, spike, training.related_merges)
+        )
         incident = next(related, None)
         if incident is None:
             incidents.append(Incident(spike.good_step, validation=[spike]))
@@ -46,11 +51,14 @@ def find_incidents(training: LearnerSpikeDetector, spikes: Sequence[LossSpike]) 
         incident.validation.append(spike)
         if spike.risen_step <= incident.clean_step:  # the model was bad before a learner showed it
             incident.clean_step = spike.good_step
-    return sorted(incidents, key=lambda each: each.clean_step)
+    return sorted(incidents, key=lambda incident: incident.clean_step)
 
 
 def _incident_of(group: SpikeGroup) -> Incident | None:
-    """None while no suspect delta is merged, since there is nothing to undo."""
+    """The incident of these spikes, with the earliest first.
+
+    None while no suspect delta is merged, since there is nothing to undo.
+    """
     merged = sorted(
         (spike.last_good.clean_step, -spike.peak_loss, learner)
         for learner, spike in group.items()
@@ -58,7 +66,8 @@ def _incident_of(group: SpikeGroup) -> Incident | None:
     )
     if not merged:
         return None
-    return Incident(merged[0][0], {learner: group[learner] for _, _, learner in merged})
+    clean_merge, _, _ = merged[0]
+    return Incident(clean_merge, {learner: group[learner] for _, _, learner in merged})
 
 
 def _is_related(incident: Incident, spike: LossSpike, related_merges: int) -> bool:

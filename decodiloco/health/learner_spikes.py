@@ -81,11 +81,11 @@ SpikeGroup = dict[str, LearnerSpike]
 
 @dataclass(slots=True)
 class LearnerSpikeDetector:
-    """`samples` are each learner's newest losses outside its spikes.
+    """Follows the learners' training losses. `samples` are the newest ones outside spikes.
 
     One learner's bad deltas raise the others' losses too, so spikes that are at most
-    `related_merges` apart form one of the `groups`, which are oldest first. `is_late` says
-    who trains on an accelerator, and so reports the loss of an earlier step (`LossReader`).
+    `related_merges` apart form one of the `groups`, which are oldest first. `is_late` says who
+    trains on an accelerator, and so reports the loss of an earlier step (`LossReader`).
     """
 
     related_merges: int = 0
@@ -94,11 +94,11 @@ class LearnerSpikeDetector:
     is_late: dict[str, bool] = field(default_factory=dict)
 
     def add_join(self, join: LearnerJoined) -> None:
-        """The learner's samples stay, because a restart may be what brings the bad data."""
+        """Notes the learner's device. Its samples stay, as a restart may bring the bad data."""
         self.is_late[join.learner] = _ACCELERATOR.search(join.fingerprint) is not None
 
     def add_delta(self, delta: DeltaOffered, step: int) -> None:
-        """Takes a delta that was submitted after merge `step`."""
+        """Takes the loss of a delta submitted after merge `step`, and looks for a spike."""
         if not math.isfinite(delta.loss):
             return
         spike = self._newest_group().get(delta.learner)
@@ -113,7 +113,8 @@ class LearnerSpikeDetector:
         samples.append(sample)
         del samples[: -NOISE_SAMPLES - HIGH_SAMPLES]
         spike = _spike_at_end(samples, HIGH_SAMPLES, step)
-        spike = spike or _spike_at_end(samples, ERRATIC_HIGH_SAMPLES, step)
+        if spike is None:
+            spike = _spike_at_end(samples, ERRATIC_HIGH_SAMPLES, step)
         if spike is None:
             return
         del samples[samples.index(spike.last_good) + 1 :]
@@ -122,10 +123,10 @@ class LearnerSpikeDetector:
         self._add_spike(delta.learner, spike, step)
 
     def add_merge(self, step: int, deltas: Iterable[PendingDelta]) -> None:
-        """Takes a merge and the deltas in it."""
+        """Takes a merge. The one before it is the last clean one for samples before its deltas."""
         for delta in deltas:
             spikes = [group[delta.learner] for group in self.groups if delta.learner in group]
-            samples = [*self.samples.get(delta.learner, ()), *(each.last_good for each in spikes)]
+            samples = [*self.samples.get(delta.learner, ()), *(spike.last_good for spike in spikes)]
             for sample in samples:
                 if sample.clean_step is None and sample.precedes(delta):
                     sample.clean_step = step - 1
@@ -140,27 +141,28 @@ class LearnerSpikeDetector:
     def _newest_group(self) -> SpikeGroup:
         return self.groups[-1] if self.groups else {}
 
-    def _add_spike(self, learner: str, spike: LearnerSpike, step: int) -> None:
+    def _add_spike(self, learner: str, spike: LearnerSpike, merge: int) -> None:
+        """Adds a spike to the newest group, or begins a new group if that one is long over."""
         group = self._newest_group()
-        if not is_recent(group, step - self.related_merges):
+        if not is_recent(group, merge - self.related_merges):
             self.groups = [*self.groups[1 - SPIKES_KEPT_MAX :], {learner: spike}]
         elif learner in group:  # a relapse keeps the first start
-            group[learner].follow(spike.peak_loss, step)
+            group[learner].follow(spike.peak_loss, merge)
         else:
             group[learner] = spike
 
 
 def is_recent(group: SpikeGroup, step: int) -> bool:
     """Whether any of these spikes lasted until this merge."""
-    ends = (each.recovered_step for each in group.values())
+    ends = (spike.recovered_step for spike in group.values())
     return any(end is None or end >= step for end in ends)
 
 
-def _spike_at_end(samples: Sequence[LossSample], count: int, step: int) -> LearnerSpike | None:
+def _spike_at_end(samples: Sequence[LossSample], count: int, merge: int) -> LearnerSpike | None:
     """The spike that the last `count` samples prove, if any."""
     if len(samples) < LEVEL_SAMPLES + count:
         return None
-    losses = [each.loss for each in samples]
+    losses = [sample.loss for sample in samples]
     before = losses[:-count]
     usual = median(before[-LEVEL_SAMPLES:])
     if usual == 0 or min(before) < 0:  # a placeholder or a policy's objective measures no quality
@@ -179,7 +181,7 @@ def _spike_at_end(samples: Sequence[LossSample], count: int, step: int) -> Learn
     if min(losses[-count:]) <= calm:
         return None
     start = _onset(before, calm)
-    return LearnerSpike(samples[start - 1], usual, calm, max(losses[start:]), step)
+    return LearnerSpike(samples[start - 1], usual, calm, max(losses[start:]), merge)
 
 
 def _onset(losses: Sequence[float], calm: float) -> int:

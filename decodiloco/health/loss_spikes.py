@@ -25,9 +25,10 @@ SPIKES_KEPT_MAX = 4
 
 @dataclass(slots=True)
 class LossSpike:
-    """`good_step` is the last evaluated merge before the rise, and `risen_step` revealed it.
+    """A rise of the validation loss.
 
-    `turned_step` is the first at which the loss was halfway back from its peak.
+    `good_step` is the last evaluated merge before it, and `risen_step` revealed it. `turned_step`
+    is the first at which the loss was halfway back from its peak.
     """
 
     good_step: int
@@ -39,9 +40,11 @@ class LossSpike:
     risen_step: int = field(default=0, compare=False)
 
     def follow(self, step: int, loss: float) -> None:
-        """Takes the next evaluation."""
+        """Takes the next evaluation, and notes a new peak, the turn or the recovery."""
         if loss > self.peak_loss:
-            self.peak_step, self.peak_loss, self.turned_step = step, loss, None
+            self.peak_step = step
+            self.peak_loss = loss
+            self.turned_step = None
         elif loss <= self.good_loss + RECOVERED_SHARE * abs(self.good_loss):
             self.recovered_step = step
         elif loss > self.good_loss / 2 + self.peak_loss / 2:
@@ -52,8 +55,9 @@ class LossSpike:
 
 @dataclass(slots=True)
 class SpikeDetector:
-    """`recent` are merge and loss of the newest evaluations outside spikes, all on one text.
+    """Follows the validation loss, and keeps its newest spikes.
 
+    `recent` are merge and loss of the newest evaluations outside spikes, all on one text.
     `unsettled` counts the evaluations for which a larger rise is still normal.
     """
 
@@ -68,26 +72,28 @@ class SpikeDetector:
 
     @classmethod
     def of(cls, opening: Opening) -> SpikeDetector:
-        """A fork knows its parent's losses, but not its spikes. Its rate may be warmed up again."""
+        """A detector for a new run. A fork knows its parent's losses, but not its spikes."""
         detector = cls(SUDDEN_VERSIONS * len(opening.fragments), opening.step)
         detector.is_reward = opening.run.evaluates_reward
         if opening.parent:
             detector.recent = [(step, loss) for step, _, loss in opening.parent.losses]
-            detector.expect_rise()
+            detector.expect_rise()  # its learning rate may be warmed up again
         return detector
 
     def expect_rise(self) -> None:
-        """A learning rate may have gone up."""
+        """Allows a larger rise for a while, since a learning rate may have gone up."""
         self.unsettled = NOISE_EVALUATIONS
 
     def add(self, step: int, loss: float, dataset: bytes = b"") -> None:
         """Takes an evaluation. One that is late or repeated is ignored."""
         if self.dataset not in (b"", dataset):  # losses on two texts cannot be compared
-            self.recent, self.spikes = [], [each for each in self.spikes if each.recovered_step]
+            self.recent = []
+            self.spikes = [spike for spike in self.spikes if spike.recovered_step]
             self.unsettled = FIRST_EVALUATIONS
         elif step <= self.newest_step:
             return
-        self.dataset, self.newest_step = dataset, step
+        self.dataset = dataset
+        self.newest_step = step
         if self.spikes and self.spikes[-1].recovered_step is None:
             self.spikes[-1].follow(step, loss)
             if self.spikes[-1].recovered_step is None:
@@ -99,23 +105,27 @@ class SpikeDetector:
         self.recent = [*self.recent[1 - RECENT_MAX :], (step, loss)]
         self.unsettled = max(0, self.unsettled - 1)
 
-    def _start_of_spike(self, step: int, loss: float) -> tuple[int, float] | None:
-        recent, start = self.recent, len(self.recent) - 1
-        if not recent or loss <= recent[start][1]:
+    def _start_of_spike(self, merge: int, loss: float) -> tuple[int, float] | None:
+        """If this loss is a spike, the merge and the loss from which it has risen."""
+        merges = [earlier for earlier, _ in self.recent]
+        losses = [earlier for _, earlier in self.recent]
+        if not losses or loss <= losses[-1]:
             return None
-        while (
-            start
-            and recent[start - 1][1] < recent[start][1]
-            and step - recent[start - 1][0] <= self.sudden_merges
-        ):
+        start = len(losses) - 1
+        while start:  # go back for as long as the loss was rising, and recently
+            was_rising = losses[start - 1] < losses[start]
+            if not was_rising or merge - merges[start - 1] > self.sudden_merges:
+                break
             start -= 1
-        good_loss, before = recent[start][1], recent[max(0, start - NOISE_EVALUATIONS) : start + 1]
-        noise = max((new - old for (_, old), (_, new) in pairwise(before)), default=0.0)
-        share = UNSETTLED_RISE_SHARE if self.unsettled else RISE_SHARE
-        if self.is_reward or min(each for _, each in recent) <= 0:  # only noise gives it a scale
-            moves = [abs(new - old) for (_, old), (_, new) in pairwise(recent[: start + 1])]
+        good_loss = losses[start]
+        if self.is_reward or min(losses) <= 0:  # only its noise gives such a value a scale
+            moves = [abs(new - old) for old, new in pairwise(losses[: start + 1])]
             if len(moves) < NOISE_EVALUATIONS:
                 return None
             noise = max(moves)
+        else:
+            before = losses[max(0, start - NOISE_EVALUATIONS) : start + 1]
+            noise = max((new - old for old, new in pairwise(before)), default=0.0)
+        share = UNSETTLED_RISE_SHARE if self.unsettled else RISE_SHARE
         rise_max = max(RISE_MIN, share * abs(good_loss), NOISE_FACTOR * noise)
-        return recent[start] if loss - good_loss > rise_max else None
+        return self.recent[start] if loss - good_loss > rise_max else None

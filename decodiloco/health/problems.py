@@ -173,7 +173,7 @@ class Problem:
         return self.instead or KINDS[self.kind].advice
 
     def as_plain(self) -> dict[str, Any]:
-        """With the keys that `--json` prints."""
+        """The problem as a dict, with the keys that `--json` prints."""
         return {
             "kind": self.kind,
             "severity": KINDS[self.kind].severity,
@@ -184,7 +184,7 @@ class Problem:
 
 
 def for_guest(problem: Problem) -> Problem:
-    """As an invited machine shows it, which can fix only what is wrong with a learner."""
+    """A problem as an invited machine shows it, which can fix only what is wrong with a learner."""
     if problem.kind in _OF_LEARNERS:
         return problem
     advice = "wait; if it persists, ask the run's host to check its status"
@@ -220,24 +220,3 @@ def format_some(items: Sequence[str], separator: str = ", ") -> str:
     """The first items, and how many follow."""
     more = len(items) - NAMES_SHOWN_MAX
     return separator.join(items[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
-
-
-def format_age(seconds: float) -> str:
-    """A duration in one unit. Clocks differ, so it may be negative, which is shown as 0."""
-    for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"
-
-
-def format_time_left(seconds: float | None) -> str:
-    """A clause to append to a text; empty if the time is unknown."""
-    return "" if seconds is None else f", about {format_age(seconds)} left"
-
-
-def format_size(size_bytes: float) -> str:
-    """A size in decimal units."""
-    for unit, length in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)):
-        if size_bytes >= length:
-            return f"{size_bytes / length:.1f} {unit}"
-    return f"{size_bytes / 1e3:.0f} kB"

@@ -25,7 +25,8 @@ def wait_values(what: str, why: str) -> dict[str, HeartbeatValue]:
 
 def wait_in(heartbeat: Heartbeat) -> tuple[str, str]:
     """The kind of problem that the sender waits on, if any, and its error text."""
-    what, kind = heartbeat.text("waiting"), heartbeat.text("waiting_kind")
+    what = heartbeat.text("waiting")
+    kind = heartbeat.text("waiting_kind")
     if kind not in ("store_full", "store_denied", "log_full"):
         is_append = (heartbeat.role, what) == ("syncer", "tape")
         kind = "log_stalled" if is_append else kind_of_wait(what, "")
@@ -84,8 +85,8 @@ def disk_error_in(heartbeat: Heartbeat) -> str:
 def problem_values(problems: Sequence[Problem]) -> dict[str, HeartbeatValue]:
     """The heartbeat values of the worst problems."""
     return {
-        f"problem.{each.kind}.{each.subject}": _shorten(each.detail)
-        for each in problems[:PROBLEMS_SENT_MAX]
+        f"problem.{problem.kind}.{problem.subject}": _shorten(problem.detail)
+        for problem in problems[:PROBLEMS_SENT_MAX]
     }
 
 
@@ -105,8 +106,9 @@ def is_leading(heartbeat: Heartbeat) -> bool:
 
 
 def _shorten(text: str, bytes_max: int = TEXT_BYTES_MAX) -> str:
-    """Drops the middle: errors begin with an address and end with the cause."""
-    data, half = text.encode(errors="replace"), (bytes_max - 3) // 2
+    """Cuts a text in its middle: errors begin with an address and end with the cause."""
+    data = text.encode(errors="replace")
+    half = (bytes_max - 3) // 2
     if len(data) > bytes_max:
         data = data[:half] + b"..." + data[-half:]
     return data.decode(errors="ignore")

@@ -1,4 +1,4 @@
-"""Notices the two hangs that a script cannot report itself, with the limits of `health.hangs`.
+"""Notices the two hangs that a script cannot report itself, with the limits of `process.hangs`.
 
     starting   it has not called `join` yet, so nothing of ours runs in it
     frozen     a call holds the GIL, which stops the thread of `session.hang_watch`
@@ -13,8 +13,14 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from decodiloco.config.times import HANG_SECONDS
-from decodiloco.health.hangs import HangLimits, Verdict, counted_seconds, hang_limits, longer_advice
-from decodiloco.health.problems import format_age
+from decodiloco.process.hangs import (
+    HangLimits,
+    Verdict,
+    counted_seconds,
+    hang_limits,
+    longer_advice,
+)
+from decodiloco.process.units import format_age
 
 
 @dataclass(slots=True)

@@ -10,9 +10,8 @@ import time
 from pathlib import Path
 
 from decodiloco.config.settings import EndConfig
+from decodiloco.config.time_left import seconds_left, whole_percent
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
-from decodiloco.health.learner_report import LearnerReport
-from decodiloco.health.token_rate import TokenRate, seconds_left, whole_percent
 from decodiloco.launch.display import Display
 from decodiloco.launch.narration import (
     done_text,
@@ -22,6 +21,8 @@ from decodiloco.launch.narration import (
     wait_text,
 )
 from decodiloco.monitor.status.describe import validation_text
+from decodiloco.process.learner_report import LearnerReport
+from decodiloco.process.token_rate import TokenRate
 from streams.codec import decode_envelope
 from streams.events import EvaluationReported, Event
 

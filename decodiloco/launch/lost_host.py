@@ -21,11 +21,11 @@ from decodiloco.connect.backends import Backends, opened_store
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import TapeLost
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.problems import format_age
 from decodiloco.launch.logs import LogReader
 from decodiloco.launch.plan import role_process
 from decodiloco.launch.relayed_progress import RELAY_SECONDS, ProgressRelay
 from decodiloco.launch.supervisor import Supervisor
+from decodiloco.process.units import format_age
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope
 from streams.errors import TransientError

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from decodiloco.health.problems import explained, format_time_left
+from decodiloco.config.time_left import whole_percent
+from decodiloco.health.problems import explained
 from decodiloco.health.relay import FINAL_EVALUATION
-from decodiloco.health.token_rate import whole_percent
 from decodiloco.monitor.status.describe import (
     change_text,
     describe,
@@ -19,6 +19,7 @@ from decodiloco.monitor.status.describe import (
     validation_text,
 )
 from decodiloco.monitor.status.report import StatusReport, shown_step
+from decodiloco.process.units import format_time_left
 from streams.events import (
     STALE_REFUSAL,
     DeltaRefused,

@@ -8,8 +8,8 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from decodiloco.health.problems import format_time_left
 from decodiloco.monitor.status.report import StatusReport
+from decodiloco.process.units import format_time_left
 
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}

@@ -13,11 +13,10 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
+from decodiloco.config.time_left import whole_percent
 from decodiloco.errors import Disagreement
 from decodiloco.health.loss_spikes import RISE_MIN, UNSETTLED_RISE_SHARE
 from decodiloco.health.merged_share import share_lines
-from decodiloco.health.problems import format_size
-from decodiloco.health.token_rate import whole_percent
 from decodiloco.launch.faults.costs import fault_lines
 from decodiloco.launch.final_weights import weights_lines
 from decodiloco.launch.folder import folder_bytes, free_name_beside
@@ -25,6 +24,7 @@ from decodiloco.launch.narration import warning_text
 from decodiloco.launch.own_lines import own_lines_notes
 from decodiloco.launch.summary import LOSS_RISE_MIN
 from decodiloco.process.script_command import command_suffix
+from decodiloco.process.units import format_size
 from streams.json_text import to_json
 
 TRAINED_FRACTION_MIN = 0.95  # of `end.tokens`

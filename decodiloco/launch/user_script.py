@@ -20,7 +20,6 @@ from decodiloco.config.resolving import continued_config
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.close import SENDER, random_incarnation
 from decodiloco.connect.tape_check import last_position
-from decodiloco.health.problems import format_age
 from decodiloco.launch.cluster import LocalMachine
 from decodiloco.launch.command import up_advice
 from decodiloco.launch.command_checks import check_own_model, check_port
@@ -38,6 +37,7 @@ from decodiloco.process.launch import Launch
 from decodiloco.process.main_learner import FOLDER_NOTE
 from decodiloco.process.resources import usable_cores
 from decodiloco.process.script_command import COMMAND_FILE, command_suffix
+from decodiloco.process.units import format_age
 from streams.errors import TransientError, os_errors_as
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerLeft, RunClosing

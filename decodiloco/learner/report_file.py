@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import deque
 from pathlib import Path
 
+from decodiloco.config.time_left import shown_progress
 from decodiloco.config.times import faded_seconds
 from decodiloco.health.batch_parts import part_text
-from decodiloco.health.learner_report import LearnerReport
-from decodiloco.health.token_rate import shown_progress
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import Host
+from decodiloco.process.learner_report import LearnerReport
 from streams import events
 from streams.codec import encode_envelope
 from streams.envelope import Envelope

@@ -27,11 +27,10 @@ from decodiloco.config.times import (
 )
 from decodiloco.connect.backends import Backends, check_key, open_backends
 from decodiloco.connect.guest import invitation_of
+from decodiloco.connect.retries import retry_denied, retry_denied_blocking, retry_unreachable
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
-from decodiloco.health.problems import format_size
-from decodiloco.health.waits import retry_denied, retry_denied_blocking, retry_unreachable
 from decodiloco.learner import joining
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
@@ -44,6 +43,7 @@ from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
+from decodiloco.process.units import format_size
 from decodiloco.protocol.pace import bandwidth_needed
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening

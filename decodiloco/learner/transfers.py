@@ -20,6 +20,7 @@ from typing import assert_never
 
 from decodiloco.config.times import TRANSFER_WAIT_LOG_SECONDS
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.retries import DenialLimit
 from decodiloco.errors import (
     BlobMissing,
     DeviceFailed,
@@ -28,7 +29,6 @@ from decodiloco.errors import (
     StoreDenied,
     StoreUnreachable,
 )
-from decodiloco.health.waits import DenialLimit
 from decodiloco.learner import retries
 from decodiloco.learner.bandwidth_meter import BUSY_MIN, PROBES, BandwidthMeter, MeteredStore
 from decodiloco.learner.core import LearnerCore

@@ -15,9 +15,9 @@ from functools import partial
 
 from decodiloco.config.times import LAST_MESSAGE_SECONDS, RESEND_SECONDS, SYNCER_WAIT_LOG_SECONDS
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.retries import retry_unreachable
 from decodiloco.errors import Orphaned
 from decodiloco.health.relay import disk_values, lacking_values
-from decodiloco.health.waits import retry_unreachable
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.learner.report_file import ReportFile

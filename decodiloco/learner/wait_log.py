@@ -12,14 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from decodiloco.config.times import DIAGNOSIS_SECONDS
-from decodiloco.health.problems import (
-    MISSING_LEARNERS,
-    Problem,
-    for_guest,
-    format_size,
-    format_time_left,
-    kind_of_wait,
-)
+from decodiloco.health.problem_log import ProblemLog
+from decodiloco.health.problems import MISSING_LEARNERS, Problem, for_guest, kind_of_wait
 from decodiloco.health.relay import (
     evaluation_values,
     hang_values,
@@ -27,9 +21,9 @@ from decodiloco.health.relay import (
     problems_in,
     wait_values,
 )
-from decodiloco.health.token_rate import TokenRate
-from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.token_rate import TokenRate
+from decodiloco.process.units import format_size, format_time_left
 from streams.access.invitation import Invitation
 from streams.heartbeats import Heartbeat, HeartbeatValue
 

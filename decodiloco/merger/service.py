@@ -17,7 +17,6 @@ from blake3 import blake3
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, disk_folder, role_backends
 from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
-from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.compute_slots import (
@@ -44,7 +43,7 @@ from decodiloco.merger.request import (
 )
 from decodiloco.process.host import REAL_HOST, Host
 from streams.errors import Failure, Unreadable
-from streams.heartbeats import Heartbeat, HeartbeatValue
+from streams.heartbeats import Heartbeat, HeartbeatValue, send_heartbeats
 from streams.subjects import check_name
 
 ReportResult = Callable[[Order, MergeResult | Failure], None]

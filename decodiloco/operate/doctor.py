@@ -21,7 +21,6 @@ from decodiloco.connect.backends import disk_folder
 from decodiloco.errors import StoreDenied
 from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in
-from decodiloco.health.problems import format_size
 from decodiloco.learner.tensors.share import encoding_threads
 from decodiloco.merge.outer_steps.registry import check_outer
 from decodiloco.operate.bandwidth_probe import STREAMS, MeasuredBandwidth
@@ -39,6 +38,7 @@ from decodiloco.operate.outlook import Outlook, outlook_of
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
 from decodiloco.operate.sizing import Hosts, sizing_lines, sizing_of
 from decodiloco.process.resources import usable_cores
+from decodiloco.process.units import format_size
 from decodiloco.retention.budget import StoreBudget, folder_of, free_bytes
 from streams.errors import Failure
 from streams.json_text import to_json

@@ -21,7 +21,7 @@ from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import with_values
 from decodiloco.connect.backends import disk_folder
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.problems import format_size, format_some
+from decodiloco.health.problems import format_some
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.launch.folder import (
     OPTIONS_FILE,
@@ -47,6 +47,7 @@ from decodiloco.operate.set_settings import (
     with_budget_values,
 )
 from decodiloco.process.script_command import COMMAND_FILE, command_suffix
+from decodiloco.process.units import format_size
 from decodiloco.protocol.state import RULES_VERSION, RunState
 from decodiloco.protocol.steering import (
     BUDGET,

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from decodiloco.config import RetentionConfig
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.health.problems import format_size
 from decodiloco.launch.config import folder_store
 from decodiloco.launch.folder import existing_summary, folder_bytes, write_summary
 from decodiloco.launch.replay_tools import ReplayTools
@@ -22,6 +21,7 @@ from decodiloco.merge.storing import store_version
 from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.last_writer import WRITER, LastWriter, finished_config, with_last_writer
 from decodiloco.process.logs import get_logger
+from decodiloco.process.units import format_size
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.stored_versions import version_stored
 from decodiloco.retention.inventory import Inventory, Release

@@ -7,13 +7,14 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from decodiloco.config import RetentionConfig
-from decodiloco.health.problems import explained, format_size
+from decodiloco.health.problems import explained
 from decodiloco.merge.version_cache import STATE_BYTES_PER_ELEMENT
 from decodiloco.operate.daily_traffic import daily_traffic
 from decodiloco.operate.fragment_costs import (
     FragmentCosts,
 )
 from decodiloco.operate.run_outline import RunOutline
+from decodiloco.process.units import format_size
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.retention.budget import StoreBudget
 from decodiloco.retention.store_size import MB, learner_bytes

@@ -1,1 +1,1 @@
-"""What every process of a run sets up: logs and signals."""
+"""What every process of a run needs: logs, signals, clocks, and files shared with its launcher."""

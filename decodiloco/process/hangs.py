@@ -3,7 +3,7 @@
     restart after  max(S,      10 x the longest pause so far)
     report after   max(S / 10,  5 x the longest pause so far)
 
-S is `here.hang_seconds`. It is ten times as long for a pause that *may be work*, such as a first
+S is `here.hang_seconds`. It is ten times as long for a pause that may be work, such as a first
 compilation or validation, of which the script's past says nothing.
 
 Pure. A script's own process and its launcher both use it.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from decodiloco.health.problems import format_age
+from decodiloco.process.units import format_age
 
 RESTART_PAUSES = 10  # times the longest pause so far
 REPORT_PAUSES = 5
@@ -52,7 +52,7 @@ def hang_limits(hang_seconds: float, longest_seconds: float, may_be_work: bool) 
 
 
 def longer_advice(has_run_ended: bool) -> str:
-    """After the run's end, the smaller of two settings is the limit."""
+    """Which settings give a script more time. After the run's end, the smaller of two counts."""
     settings = "here.hang_seconds" + (" and times.orphan_seconds_max" if has_run_ended else "")
     return f"if it only needs longer, raise {settings}"
 

@@ -15,7 +15,7 @@ from streams.value import Value
 
 
 class LearnerReport(Value, kw_only=True):
-    """Each report replaces the last one."""
+    """A learner's view of its run and of itself. Each report replaces the last one."""
 
     run: str
     expiry_seconds: float  # the Unix time by which a running learner has written the next one
@@ -40,7 +40,7 @@ class LearnerReport(Value, kw_only=True):
     part: str  # what it takes of the script's batch; empty until it has chosen
 
     def write(self, path: Path) -> None:
-        """A full disk costs only the progress lines; the learner's log says that it is full."""
+        """Replaces the file. A full disk costs only progress lines; the learner's log says so."""
         draft = path.with_suffix(".draft")
         with suppress(OSError):
             draft.write_bytes(msgspec.msgpack.encode(self))
@@ -48,7 +48,7 @@ class LearnerReport(Value, kw_only=True):
 
     @classmethod
     def read(cls, path: Path) -> LearnerReport | None:
-        """None until there is one of this release."""
+        """The report in this file; None until there is one of this release."""
         with suppress(OSError, msgspec.DecodeError):
             return msgspec.msgpack.decode(path.read_bytes(), type=cls)
         return None

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import ConfigInvalid, warn
-from decodiloco.health.problems import format_size
+from decodiloco.process.units import format_size
 from decodiloco.protocol.horizon import can_raise_horizon
 from decodiloco.protocol.state import RunState
 from decodiloco.retention.plan import STATES_BY_DEFAULT

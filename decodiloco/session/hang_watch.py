@@ -1,7 +1,7 @@
 """A thread that watches a script's progress, reports a hang with its stack, and ends the process.
 
 Whoever has started the script then restarts it: the launcher, torchrun or a scheduler. The limits
-are those of `health.hangs`. A *pause* lasts for as long as the script's `Activity` stays the same.
+are those of `process.hangs`. A *pause* lasts for as long as the script's `Activity` stays the same.
 
 A hang that holds the GIL stops this thread too. So it touches the launcher's stage file at each
 look, and `launch.hang_watch` acts when that stops.
@@ -23,19 +23,19 @@ from typing import Literal, NamedTuple, NoReturn
 
 import psutil
 
-from decodiloco.health.hangs import (
+from decodiloco.learner.membership import Member
+from decodiloco.learner.ranks.wire import RankGroup
+from decodiloco.process.hangs import (
     HangLimits,
     counted_seconds,
     hang_limits,
     longer_advice,
     poll_seconds,
 )
-from decodiloco.health.problems import format_age
-from decodiloco.learner.membership import Member
-from decodiloco.learner.ranks.wire import RankGroup
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import STACK_SIGNAL, Launch
 from decodiloco.process.stacks import has_remote_debugger, is_in_debugger, stack_line, stack_text
+from decodiloco.process.units import format_age
 from streams.errors import TransientError
 
 BUSY_FRACTION = 0.05  # of a core; a thread that only polls for something uses far less

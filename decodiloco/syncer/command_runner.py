@@ -14,8 +14,9 @@ from contextlib import nullcontext
 from functools import partial
 
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.retries import DenialLimit
+from decodiloco.connect.waits import Waits
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable, VersionLost
-from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import (
     CONCURRENT_MERGES_MAX,
     WAITING_JOBS_MAX,

@@ -9,15 +9,15 @@ from __future__ import annotations
 from decodiloco.config.times import DIAGNOSIS_SECONDS
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
-from decodiloco.health.liveness import Liveness
 from decodiloco.health.merged_share import low_share_problems, merged_shares
+from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.problems import Problem
 from decodiloco.health.relay import is_leading, problem_values
-from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import Host
 from decodiloco.protocol.rounds import deltas_for_round
 from decodiloco.protocol.state import RunState
 from decodiloco.retention.budget import StoreBudget
+from decodiloco.syncer.liveness import Liveness
 from streams.heartbeats import Heartbeat, HeartbeatValue
 
 # For the leader's next look at all token accounts; then: a low merged share is logged.

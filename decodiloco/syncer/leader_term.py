@@ -12,10 +12,9 @@ from collections.abc import Awaitable, Callable
 from decodiloco.config import Config
 from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX, UPLOAD_IDLE_SECONDS_MAX
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.waits import Waits
 from decodiloco.errors import BlobMissing
-from decodiloco.health.liveness import Liveness
 from decodiloco.health.relay import lacking_fragment_in
-from decodiloco.health.waits import Waits
 from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
@@ -34,6 +33,7 @@ from decodiloco.retention.checkpoints import CheckpointPruner
 from decodiloco.store.run.uploads import UploadCleaner
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.follower import TapeFollower
+from decodiloco.syncer.liveness import Liveness
 from decodiloco.syncer.merger_client import MergerClient
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable

@@ -6,7 +6,6 @@ position. Heartbeats are not recorded and only decide when to try.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from decodiloco.config import TimesConfig
@@ -44,6 +43,7 @@ class Liveness:
             self.add(heartbeat)
 
     def add(self, heartbeat: Heartbeat) -> None:
+        """Takes a heartbeat: notes its sender, a leader's fence, and whether our own come back."""
         now = self._clock()
         if heartbeat.role == "syncer" and heartbeat.sender == self._syncer:
             if now - self._own_heard_at > own_heartbeat_seconds_max(self._times):
@@ -75,14 +75,18 @@ class Liveness:
     def heard_ids(self, role: str, seconds: float) -> set[str]:
         """The processes of this role that were heard in the last `seconds`."""
         since = self._clock() - seconds
-        return {name for (of, name), at in self._heard_at.items() if of == role and at >= since}
+        return {
+            sender
+            for (sender_role, sender), heard_seconds in self._heard_at.items()
+            if sender_role == role and heard_seconds >= since
+        }
 
     def recent_heartbeats(self, seconds: float) -> dict[str, Heartbeat]:
         """The newest heartbeat of each process heard in the last `seconds`, by `role/id`."""
         since = self._clock() - seconds
         return {
-            "/".join(key): each
-            for key, each in self._newest.items()
+            "/".join(key): heartbeat
+            for key, heartbeat in self._newest.items()
             if self._heard_at.get(key, since) > since
         }
 
@@ -119,7 +123,7 @@ class TakeoverBackoff:
         self._failed_at = clock()
 
     def wait_seconds(self, state: RunState) -> float:
-        """0 on a tape that no syncer has written yet."""
+        """How long the leader must be silent; 0 on a tape that no syncer has written yet."""
         if state.fence == 0:
             return 0.0
         reset_seconds = BACKOFF_RESET_TAKEOVERS * self._times.takeover_seconds
@@ -131,12 +135,3 @@ class TakeoverBackoff:
         """Records a lost takeover or a lost leadership."""
         self._failures = min(self._failures + 1, BACKOFF_DOUBLINGS_MAX)
         self._failed_at = self._clock()
-
-
-async def send_heartbeats(
-    heartbeats: Heartbeats, heartbeat: Callable[[], Heartbeat], every_seconds: float
-) -> None:
-    """Sends heartbeats until cancelled."""
-    while True:
-        await heartbeats.send(heartbeat())
-        await asyncio.sleep(every_seconds)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 
 from decodiloco.config import TimesConfig
-from decodiloco.health.liveness import Liveness
 from decodiloco.merge.order import MergeOrder, VersionName
 from decodiloco.merger.request import (
     AskLater,
@@ -21,6 +20,7 @@ from decodiloco.merger.request import (
     VersionDone,
 )
 from decodiloco.process.host import Host
+from decodiloco.syncer.liveness import Liveness
 from streams.calls import CALL_BYTES_MAX, Calls
 from streams.errors import TransientError
 

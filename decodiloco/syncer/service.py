@@ -18,10 +18,10 @@ import numpy as np
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.backends import Backends, disk_folder, role_backends
+from decodiloco.connect.retries import retry_denied, retry_unreachable
 from decodiloco.connect.tape_check import TapeWatch, check_tape
-from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
+from decodiloco.connect.waits import Waits
 from decodiloco.health.relay import FINAL_EVALUATION, needs_syncer
-from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.compute_slots import merge_threads
 from decodiloco.merge.outer_steps.registry import outer_step_named
@@ -34,11 +34,12 @@ from decodiloco.retention.budget import ThinningNotice
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_diagnosis import LeaderDiagnosis
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
+from decodiloco.syncer.liveness import Liveness, TakeoverBackoff
 from decodiloco.syncer.warm_versions import keep_warm
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
 from streams.events import SyncerTookOver, WindowClosed
-from streams.heartbeats import Heartbeat
+from streams.heartbeats import Heartbeat, send_heartbeats
 from streams.subjects import check_name
 from streams.tape import Appended
 

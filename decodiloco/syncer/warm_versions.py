@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Callable
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.health.liveness import Liveness
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.version_cache import VersionCache
 from decodiloco.merge.versions import VersionReader
@@ -20,6 +19,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import is_newest_stored
 from decodiloco.rules_versions import rules_of
 from decodiloco.syncer.follower import TapeFollower
+from decodiloco.syncer.liveness import Liveness
 from streams.errors import Failure
 
 

@@ -20,10 +20,10 @@ from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.cache_file import from_plain
 from decodiloco.connect.close import random_incarnation
+from decodiloco.connect.retries import retry_denied, retry_unreachable
 from decodiloco.connect.tape_cache import Folded, TapeCache, cache_path
+from decodiloco.connect.waits import Waits
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.health.liveness import send_heartbeats
-from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.learner.joining import read_opening
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.versions import VersionReader
@@ -38,7 +38,7 @@ from decodiloco.training.run_model import EvaluationTask, evaluation_task, opene
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, TransientError
 from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunClosed, RunOpened
-from streams.heartbeats import Heartbeat
+from streams.heartbeats import Heartbeat, send_heartbeats
 from streams.subjects import check_name
 
 EVALUATOR_RETRY_SECONDS = 1.0  # for a store that failed during an evaluation; then: another attempt

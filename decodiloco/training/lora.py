@@ -25,8 +25,8 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.training import LoraConfig
 from decodiloco.connect.backends import cache_folder
+from decodiloco.connect.retries import retry_denied_blocking
 from decodiloco.errors import ConfigInvalid
-from decodiloco.health.waits import retry_denied_blocking
 from decodiloco.learner.disk import DiskCall, DiskWatch
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store

@@ -20,10 +20,10 @@ from torch import nn
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.backends import open_backends
+from decodiloco.connect.retries import retry_denied, retry_denied_blocking
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.errors import ScriptedRun
-from decodiloco.health.waits import retry_denied, retry_denied_blocking
 from decodiloco.learner.joining import read_opening, read_run_opened
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store

@@ -25,6 +25,7 @@ from torch.utils.checkpoint import checkpoint
 
 from decodiloco.config import Config, RunConfig, TrainingConfig
 from decodiloco.config.resolving import resolve_config, with_values
+from decodiloco.config.time_left import seconds_left
 from decodiloco.config.times import (
     LEAVE_SECONDS_MAX,
     OPEN_WAIT_SECONDS,
@@ -33,13 +34,12 @@ from decodiloco.config.times import (
     TRAINER_STEP_LOG_SECONDS,
 )
 from decodiloco.connect.guest import stay
+from decodiloco.connect.retries import retry_denied_blocking
 from decodiloco.errors import ConfigInvalid
-from decodiloco.health.problems import format_age
-from decodiloco.health.token_rate import seconds_left
-from decodiloco.health.waits import retry_denied_blocking
 from decodiloco.learner.data_start import first_window
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.process.logs import get_logger
+from decodiloco.process.units import format_age
 from decodiloco.session.join import join
 from decodiloco.session.session import Session
 from decodiloco.store.backends.open_store import open_store

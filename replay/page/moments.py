@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from decodiloco.config.time_left import whole_percent
 from decodiloco.health.merged_share import SHARE_KEYS
-from decodiloco.health.token_rate import whole_percent
 from decodiloco.monitor.rounds import OfferRecord, RoundRecord
 from decodiloco.monitor.status.report import StatusReport, shown_step, status_report
 from decodiloco.monitor.status.run_view import RunView

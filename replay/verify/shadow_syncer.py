@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from decodiloco.health.waits import retry_denied
+from decodiloco.connect.retries import retry_denied
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.versions import VersionReader
 from decodiloco.process.logs import get_logger

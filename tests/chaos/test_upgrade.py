@@ -13,14 +13,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from decodiloco.health.liveness import send_heartbeats
 from decodiloco.launch.folder import write_config
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.stored_opening import read_opening
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, SyncerTookOver
-from streams.heartbeats import Heartbeat
+from streams.heartbeats import Heartbeat, send_heartbeats
 from streams.nats.connection import connect
 from streams.nats.provision import provision
 from streams.tape import append_confirmed

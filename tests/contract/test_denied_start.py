@@ -13,9 +13,9 @@ from decodiloco.config import parse_config
 from decodiloco.connect.archiver import archive
 from decodiloco.connect.backends import open_backends
 from decodiloco.connect.close import close_run
+from decodiloco.connect.retries import retry_denied_blocking
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.errors import StoreDenied
-from decodiloco.health.waits import retry_denied_blocking
 from decodiloco.learner.joining import read_run_opened
 from decodiloco.open_run import ensure_run
 from decodiloco.process.network_thread import run_blocking
@@ -156,7 +156,7 @@ OTHERS = [
 
 @pytest.mark.parametrize(("kind", "start"), sampled(IN_CI + OTHERS, *IN_CI))
 def test_a_process_starts_whichever_request_is_denied_once(closed_run, start, monkeypatch):
-    monkeypatch.setattr("decodiloco.health.waits.START_DENIED_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("decodiloco.connect.retries.START_DENIED_RETRY_SECONDS", 0.0)
     monkeypatch.setattr("decodiloco.learner.retries.RETRY_SECONDS_MIN", 0.001)
     monkeypatch.setattr("decodiloco.connect.archiver.ARCHIVE_COMPLETE_SECONDS", 0.0)
     start(closed_run)  # from now on, each start makes the same requests
@@ -177,8 +177,8 @@ def test_a_process_starts_whichever_request_is_denied_once(closed_run, start, mo
 
 
 def test_a_lasting_denial_is_logged_once_and_ends_the_start(monkeypatch):
-    monkeypatch.setattr("decodiloco.health.waits.START_DENIED_RETRY_SECONDS", 0.001)
-    monkeypatch.setattr("decodiloco.health.waits.START_DENIED_SECONDS_MAX", 0.01)
+    monkeypatch.setattr("decodiloco.connect.retries.START_DENIED_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("decodiloco.connect.retries.START_DENIED_SECONDS_MAX", 0.01)
 
     def read():
         raise StoreDenied("a wrong secret")

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.health.liveness import Liveness
 from decodiloco.health.relay import problems_in
 from decodiloco.launch.progress import RunProgress
 from decodiloco.learner.journal import Entry, decode_journal, encode_entry
@@ -19,6 +18,7 @@ from decodiloco.protocol.commands import pending_commands
 from decodiloco.protocol.draft_events import TapeWriter, compose_batch, from_message
 from decodiloco.protocol.machine import fold
 from decodiloco.protocol.state import RunState
+from decodiloco.syncer.liveness import Liveness
 from streams.codec import decode_envelope, encode_envelope, encode_event, unpack
 from streams.envelope import Source
 from streams.errors import Unreadable

@@ -8,6 +8,7 @@ from itertools import pairwise
 from statistics import median, median_high
 from typing import Any
 
+from decodiloco.config.time_left import seconds_left, shown_progress
 from decodiloco.config.times import ROUND_STALLED_SECONDS
 from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.diagnosis import (
@@ -20,7 +21,6 @@ from decodiloco.health.diagnosis import (
 from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
 from decodiloco.health.problems import for_guest
 from decodiloco.health.relay import TEXT_BYTES_MAX, hang_in, seconds_since_evaluation
-from decodiloco.health.token_rate import seconds_left, shown_progress
 from decodiloco.monitor.status.learner_usage import total, traffic_report
 from decodiloco.monitor.status.rollback import ForkSource, incident_problems, rollback_report
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.growth import DAY, DiskSpace
-from decodiloco.health.problems import Problem, format_age, format_size
+from decodiloco.health.problems import Problem
+from decodiloco.process.units import format_age, format_size
 
 if TYPE_CHECKING:
     from streams.nats.stream_sizes import StreamSize

@@ -9,11 +9,12 @@ from math import isfinite
 from decodiloco.config.times import STATUS_STORE_SECONDS
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.health.merged_share import share_lines
-from decodiloco.health.problems import explained, format_size, format_time_left
+from decodiloco.health.problems import explained
 from decodiloco.monitor.status.describe import change_text, format_bytes
 from decodiloco.monitor.status.learner_usage import KINDS
 from decodiloco.monitor.status.reader import open_reader
 from decodiloco.monitor.status.report import StatusReport, shown_step
+from decodiloco.process.units import format_size, format_time_left
 from streams.json_text import to_json
 
 STATUS_REFRESH_SECONDS = 1.0  # for the next update of `status --watch`; then: a new screen

@@ -15,9 +15,9 @@ from decodiloco.config.times import TOKENS_POLL_SECONDS
 from decodiloco.connect.backends import Backends, role_backends
 from decodiloco.connect.run_connection import read_events
 from decodiloco.gateway.quota import reserve_bytes
-from decodiloco.health.problems import format_size
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
+from decodiloco.process.units import format_size
 from decodiloco.retention.budget import free_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import BlobStore

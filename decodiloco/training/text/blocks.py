@@ -28,9 +28,9 @@ from rich.progress import track
 from decodiloco.config import Config
 from decodiloco.config.times import TOKENS_POLL_SECONDS, TRAINER_LOG_SECONDS
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable, TextLate
-from decodiloco.health.problems import format_size
 from decodiloco.learner.data_start import first_window
 from decodiloco.process.logs import get_logger
+from decodiloco.process.units import format_size
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from decodiloco.connect import tape_check, tape_evidence
-from decodiloco.health.waits import DenialLimit
+from decodiloco.connect.retries import DenialLimit
 from decodiloco.merge import limits
 from decodiloco.merge.limits import WindowNorms
 from decodiloco.protocol import commands, delta_checks, penalties

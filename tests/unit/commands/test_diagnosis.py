@@ -16,9 +16,9 @@ from decodiloco.health.relay import (
     problems_in,
     wait_values,
 )
-from decodiloco.health.token_rate import TokenRate
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
+from decodiloco.process.token_rate import TokenRate
 from streams.heartbeats import Heartbeat, decode_heartbeat, encode_heartbeat
 from tests.support import builders as b
 

@@ -5,14 +5,14 @@ import io
 import pytest
 
 from decodiloco.config.settings import EndConfig
-from decodiloco.health.learner_report import LearnerReport
-from decodiloco.health.token_rate import shown_progress
+from decodiloco.config.time_left import shown_progress
 from decodiloco.launch.display import Display
 from decodiloco.launch.learner_view import LearnerView
 from decodiloco.launch.narration import event_text, lag_text, status_line, warning_text
 from decodiloco.launch.summary import summarize
 from decodiloco.launch.summary_text import summary_lines
 from decodiloco.monitor.status.describe import describe, describe_for_script
+from decodiloco.process.learner_report import LearnerReport
 from streams.codec import encode_envelope, make_envelope
 from streams.heartbeats import Heartbeat
 from streams.value import replace

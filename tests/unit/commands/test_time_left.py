@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config.settings import EndConfig
-from decodiloco.health.token_rate import seconds_left
+from decodiloco.config.time_left import seconds_left
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.status_screen import progress_line
 from decodiloco.monitor.status.report import status_report

@@ -7,8 +7,8 @@ from threading import Event
 import pytest
 from structlog.testing import capture_logs
 
+from decodiloco.connect import retries as denied_start
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
-from decodiloco.health import waits as denied_start
 from decodiloco.learner import retries, transfers
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import CallProgress

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from decodiloco.config import TimesConfig
-from decodiloco.health.liveness import (
+from decodiloco.protocol.machine import initial_state
+from decodiloco.syncer.liveness import (
     BACKOFF_DOUBLINGS_MAX,
     BACKOFF_RESET_TAKEOVERS,
     FENCES_TRACKED_MAX,
     Liveness,
     TakeoverBackoff,
 )
-from decodiloco.protocol.machine import initial_state
 from streams.heartbeats import Heartbeat
 from tests.support.builders import took_over
 from tests.support.syncer_driver import SyncerDriver

@@ -12,7 +12,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.config import TimesConfig
-from decodiloco.health.liveness import Liveness
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
 from decodiloco.merge.storing import merge_and_store
 from decodiloco.merge.versions import VersionReader
@@ -27,6 +26,7 @@ from decodiloco.merger.request import (
 )
 from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs
 from decodiloco.process.host import Host
+from decodiloco.syncer.liveness import Liveness
 from decodiloco.syncer.merger_client import MergerClient
 from streams.calls import CallHandler
 from streams.errors import PermissionDenied, TransientError

@@ -11,7 +11,6 @@ import pytest
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
-from decodiloco.health.liveness import Liveness
 from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.draft_events import EventDraft, PlannedRecord, TapeWriter, plan_batch
 from decodiloco.protocol.machine import initial_state
@@ -19,6 +18,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.keys import global_key
 from decodiloco.syncer.follower import TapeFollower
 from decodiloco.syncer.leader_term import LeaderTerm
+from decodiloco.syncer.liveness import Liveness
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope
 from streams.envelope import Envelope
