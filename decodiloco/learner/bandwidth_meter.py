@@ -3,8 +3,6 @@
 A blob occupies the connection from one latency after its first request. Transfers that overlap
 split the time equally, so that bytes over seconds is the bandwidth however many run at once.
 Compression, the disk and waiting for a thread do not count.
-
-A *probe* measures the latency with a few requests of one byte.
 """
 
 from __future__ import annotations

@@ -19,12 +19,7 @@ Everything else may be called from any thread.
 
 A delta passes through here twice. `step` copies a fragment to host memory, and `take_jobs` hands
 out the job that encodes and uploads its delta. After the merge, another job fetches the new
-version, and `step` applies it. The version last applied is the fragment's *anchor*. A *refresh*
-overwrites all fragments, to heal after a bad delta or at the run's end.
-
-With *carry*, applying a version keeps the local progress that it lacks. A *residual* is what
-compression has lost of a delta, and is added to a later one. A run's *rules* are the version of the
-protocol that it was created with.
+version, and `step` applies it.
 """
 
 from __future__ import annotations
@@ -272,8 +267,8 @@ class LearnerCore:
     def apply_after_pause(self) -> None:
         """Applies the versions that arrived during a pause, such as an evaluation.
 
-        Otherwise the deltas of the next step would have bases that are too old. This needs *carry*,
-        since overwriting would discard work that has not been copied.
+        Otherwise the deltas of the next step would have bases that are too old. This needs
+        `adoption.carry`, since overwriting would discard work that has not been copied.
         """
         state = self.state
         versions = tuple(
@@ -302,7 +297,7 @@ class LearnerCore:
         """Chooses a merge to evaluate, and returns its clock and its version of each fragment.
 
         It is that of the anchors if they form one. Otherwise it is the newest, whose versions are
-        *pinned*: they are fetched, and no newer one replaces them.
+        fetched and pinned, so that no newer one replaces them.
         """
         with self._lock:
             state = self.state

@@ -1,6 +1,6 @@
 """Moves tensors between a learner's device and host memory.
 
-Copies of fragments go *down* to the host for deltas, and merged versions go *up* to the device.
+Copies of fragments go to the host for deltas, and merged versions to the device.
 
 On an accelerator with streams no copy makes the training thread wait: host memory is pinned, and
 each direction has a stream of its own. On other devices the same calls copy at once, and so they do
@@ -122,8 +122,8 @@ class DeviceLink:
                 self._selected(),
                 self._falling_back_without("further streams", "update torch and the driver"),
             ):
-                self._down = self._backend.Stream(device)
-                self._up = self._backend.Stream(device)
+                self._to_host_stream = self._backend.Stream(device)
+                self._to_device_stream = self._backend.Stream(device)
 
     def reserve(self, fragments: Sequence[Formats]) -> None:
         """Arranges for copies and versions to reuse memory: a step should pin or zero none."""
@@ -161,12 +161,12 @@ class DeviceLink:
             for name, tensor in live.items():
                 host[name].copy_(tensor.detach())
             return host
-        self._down.wait_stream(self._backend.current_stream(self.device))
-        with self._selected(), self._backend.stream(self._down):
+        self._to_host_stream.wait_stream(self._backend.current_stream(self.device))
+        with self._selected(), self._backend.stream(self._to_host_stream):
             for name, tensor in live.items():
                 host[name].copy_(tensor, non_blocking=True)
-                tensor.record_stream(self._down)
-        host.copied = self._down.record_event()
+                tensor.record_stream(self._to_host_stream)
+        host.copied = self._to_host_stream.record_event()
         host.wait = partial(self._synchronize, host.copied)
         keep_until(host.copied, [*host.values()])
         return host
@@ -189,7 +189,7 @@ class DeviceLink:
         """A blocking copy of a tensor that has not changed since the last `fill`."""
         if not self.is_async:
             return tensor.cpu()
-        with self._selected(), self._backend.stream(self._down):
+        with self._selected(), self._backend.stream(self._to_host_stream):
             return tensor.cpu()
 
     def _upload(self, host: HostTensors) -> Tensors:
@@ -197,7 +197,7 @@ class DeviceLink:
         training = self._backend.current_stream(self.device)
         # Usually the device is still at the backward pass, which the copy then overlaps with.
         may_overlap = len(self._uploads) < UPLOADS_AHEAD_MAX or self._uploads[0].query()
-        stream = self._up if may_overlap else training
+        stream = self._to_device_stream if may_overlap else training
         if host.copied is not None:
             stream.wait_event(host.copied)
         with self._selected(), self._backend.stream(stream):

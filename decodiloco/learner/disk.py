@@ -9,8 +9,6 @@ system call cannot be interrupted, so each call runs in a daemon thread that may
 limit counts from the call's last progress: a slow disk may take any time.
 
 `checked_parts` reads a blob of tensors for copying, between the store and a learner's disk.
-
-The `Opening` is what the run was created with. A *fork* is a run that continues a *parent* run.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 The learner reports it with each step. The outer learning rate's cooldown, and the merge's handling
 of very short deltas, depend on it.
-
-The *peak* is the highest rate that was seen, or that a scheduler has noted in a parameter group.
 """
 
 from __future__ import annotations

@@ -4,11 +4,7 @@ A job does not touch the state machine. `LearnerCore` creates jobs and takes the
 `Transfers` calls their `run_on`, again after a failure.
 
 `VersionFetch` gets a merged version with the fewest bytes: by patches from one that the learner
-has, or else from the newest one that the store has whole. The *age* of a version is the number of
-patches from it to the wanted one.
-
-A *residual* is what compression has lost of a delta, and is added to a later one. *Moments* are the
-optimizer's state.
+has, or else from the newest one that the store has whole.
 """
 
 from __future__ import annotations
@@ -195,7 +191,7 @@ class UploadJob(Value):
 
 
 class FetchCheckpointJob(Value):
-    """Fetch a checkpoint that the tape names, to take moments from; from `disk` if given."""
+    """Fetch a checkpoint that the tape names, for its optimizer state; from `disk` if given."""
 
     tensors: LearnerTensors
     checkpoint: CheckpointRecord
@@ -235,7 +231,10 @@ def describe_job(job: StoreJob | UploadJob | FetchCheckpointJob) -> str:
 
 
 class VersionFetch:
-    """One attempt to get one version. It counts the bytes that it downloads."""
+    """One attempt to get one version. It counts the bytes that it downloads.
+
+    It names an earlier version by its age: the number of patches from it to the wanted one.
+    """
 
     def __init__(self, tensors: LearnerTensors, command: FetchVersion, store: BlobStore) -> None:
         self.patch_bytes = 0

@@ -1,8 +1,7 @@
 """The steps of joining a run: check the config, then restore the optimizer's state.
 
-The optimizer's state is called *moments*. A learner takes them from its own checkpoint, or
-*borrows* another learner's. `Moments` describes the choice in `LearnerJoined`. The `Opening` is
-what the run was created with; a checkpoint's `step` counts the run's merges.
+A learner takes that state from its own checkpoint, or else from another learner's. `Moments`
+describes the choice in `LearnerJoined`.
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> 
 
 
 def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, Moments]]:
-    """Checkpoints to restore moments from, best first.
+    """Checkpoints to restore the optimizer's state from, best first.
 
     The learner's own, then those of others, by age and then id. Of its own, the one on its disk is
     first unless the store has a newer one. Where every checkpoint goes to the store, those of
@@ -80,15 +79,15 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
 
     def describe(record: CheckpointRecord, place: Literal["disk", "store"]) -> Moments:
         """Where the checkpoint is from, and how many merges old it is."""
-        step = record.step
+        merge = record.step
         inherited = state.opening.inherited.get(record.learner)
         is_from_parent = record.position == 1  # the fork's first event names it
         if inherited and is_from_parent and uses_disk(state):
             original = inherited.on_disk if place == "disk" else inherited.stored
-            step = min(step, original.step) if original else step
+            merge = min(merge, original.step) if original else merge
         return Moments(
             source="own" if record.learner == state.learner else "borrowed",
-            age_steps=max(0, state.step - step),
+            age_steps=max(0, state.step - merge),
             position=record.position if uses_disk(state) else 0,
             place=place if uses_disk(state) else None,
         )
@@ -105,7 +104,7 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
     return own + sorted(others, key=lambda entry: -entry[0].step)
 
 
-def load_moments(core: LearnerCore, run_job: RunJob) -> Moments:
+def load_optimizer_state(core: LearnerCore, run_job: RunJob) -> Moments:
     """Restores the best usable checkpoint and returns its description for `LearnerJoined`.
 
     Skips checkpoints that are missing, corrupt, denied or of another optimizer or model. After

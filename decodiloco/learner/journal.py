@@ -1,12 +1,10 @@
-"""A script's *journal*: all that timing has decided for it, so that `replay retrain` can repeat it.
+"""Records in a journal all that timing has decided for a script, for `replay retrain`.
 
 A session computes its steps, rows, samples and learning rate factors from what its `Member` shows
 of the run. That changes about twice a round, so the journal has these changes and not the steps.
 
 It is a stream of msgpack arrays, one for each `Entry`: the index and the new value of each field
 that has changed, with whole numbers as differences. Deltas and checkpoints carry it in pieces.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """The calls of a session on the ranks of a learner.
 
-Rank 0, the *root*, talks to the run; the other ranks are its *peers*. Both implement `Member`,
-whose methods say what each call does. In each call the peers report to rank 0 and then follow its
-requests, until it sends them the session's new view. So all ranks copy, apply merged weights,
-checkpoint and finish at the same step.
-
-The *wire* carries their messages.
+Rank 0 (`RootMember`) talks to the run, and the others (`PeerMember`) follow it. Both implement
+`Member`, whose methods say what each call does. In each call the peers report to rank 0 and then
+follow its requests, until it sends them the session's new view. So all ranks copy, apply merged
+weights, checkpoint and finish at the same step.
 """
 
 from __future__ import annotations

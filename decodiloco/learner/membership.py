@@ -4,11 +4,6 @@
 `LearnerCore.step`, which copies fragments for deltas and applies merged weights. It also turns a
 quarantine, a newer incarnation or a silent run into an exception. All of it runs on the training
 thread.
-
-A *hold* is a wait in place of steps that would be wasted. A learner *finishes* when its model has
-the closed run's last versions. A *slot* numbers the learners by their first join.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -80,11 +75,11 @@ class SessionView(NamedTuple):
     """What a `Session` shows of itself. All ranks of a learner see the same."""
 
     incarnation: int
-    slot: int
+    slot: int  # numbers the learners from 0, in the order of their first joins
     cursor: bytes
     clock: tuple[int, int, bool]  # merges, tokens, and whether the run is closing
     leave_reason: LeaveReason | None
-    is_finished: bool
+    is_finished: bool  # the model has the closed run's last versions
     has_ended: bool  # for any reason; `is_finished` only with the final model
     has_left: bool  # its `LearnerLeft` is on the tape or in the inbox
     changed: Values = ()  # the settings that were changed since the run's creation
@@ -126,7 +121,10 @@ class HeardProgress(NamedTuple):
 
 
 class Member(Protocol):
-    """A learner of one process, or one rank of a learner."""
+    """A process's membership in a run: that of a whole learner, or of one of its ranks.
+
+    `view` is what it knows of the run.
+    """
 
     @property
     def view(self) -> SessionView: ...
@@ -142,7 +140,7 @@ class Member(Protocol):
     def step(self, report: StepReport) -> None: ...
 
     def hold(self, has_signal: bool) -> None:
-        """Waits for a short time in place of a step. Call it while `view.is_held`."""
+        """Waits briefly in place of a step that would be wasted. Call it while `view.is_held`."""
 
     def end_training(self, ending: Ending, global_step: int) -> None:
         """Notes that the script has ended at this step. Then `hold` waits for the final model."""

@@ -3,8 +3,6 @@
 Running statistics are not merged. A learner estimates and stores them at each evaluation and at the
 end of the run, where all take the first ones on the tape, with the script's registered averages.
 Nothing here is worth ending a learner for, so each failure is a warning.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

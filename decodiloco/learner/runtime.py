@@ -1,10 +1,7 @@
-"""One incarnation of a learner: owns its network thread, backends, core and transport.
+"""One incarnation of a learner: owns its network thread, connections, core and transport.
 
 Its methods are for the training thread, which waits through them for the network thread. Failures
 in the background are raised on the calling thread. `Session` is the public API on top.
-
-The *backends* are the connections to tape, inboxes and store. The `Opening` is what the run was
-created with. *Moments* are the optimizer's state, which a join restores from a checkpoint.
 """
 
 from __future__ import annotations
@@ -190,7 +187,7 @@ class LearnerRuntime:
             self._check_tape(backends)
 
     def _join(self, tensors: LearnerTensors, backends: Backends, disk: Disk, checked: int) -> None:
-        """Starts core and transport, loads the newest model and the moments, and joins.
+        """Starts core and transport, loads the newest model and optimizer state, and joins.
 
         `checked` is the position up to which the tape was compared with the store. A closed run is
         only loaded.
@@ -216,7 +213,7 @@ class LearnerRuntime:
         self._log_traffic(tensors.opening)
         self.core.keep_initial_weights()
         self._load()
-        moments = self._restore_moments()
+        moments = self._restore_optimizer_state()
         if not self.core.state.closed:
             device = next(iter(tensors.parameters.values())).device
             machine = self.host.fingerprint or fingerprint(device, tensors.ranks)
@@ -256,14 +253,14 @@ class LearnerRuntime:
             "`decodiloco doctor`, and keep more merges if retention is on"
         )
 
-    def _restore_moments(self) -> Moments:
+    def _restore_optimizer_state(self) -> Moments:
         """Restores the optimizer's state from the best checkpoint, and logs where it came from."""
 
         def run_job(job: FetchCheckpointJob) -> Handle[LoadedState]:
             loading = self.transport.transfers.load_checkpoint(job)
             return cast(Handle[LoadedState], self._run(loading))
 
-        moments = joining.load_moments(self.core, run_job)
+        moments = joining.load_optimizer_state(self.core, run_job)
         for skipped in moments.passed_over:
             self.log.info(
                 "skipped an unusable checkpoint",

@@ -1,10 +1,6 @@
 """Runs a learner's uploads, downloads and disk jobs in threads; `retries` says how often.
 
-`LearnerCore` hands out the jobs and takes their results. Deltas, versions and checkpoints each have
-a *lane*: threads, and a meter of their bandwidth. A *probe* pauses a lane to measure the store's
-latency. The coroutines run on the network thread.
-
-A run's *rules* are the version of the protocol that it was created with.
+`LearnerCore` hands out the jobs and takes their results. The coroutines run on the network thread.
 """
 
 from __future__ import annotations
@@ -66,7 +62,7 @@ Transfer = StoreJob | FetchCheckpointJob
 
 @dataclass(slots=True)
 class _Lane:
-    """The threads and measurements that the jobs of one kind share."""
+    """The threads and the bandwidth meter for one kind of job: deltas, versions or checkpoints."""
 
     executor: Executor
     meter: BandwidthMeter
@@ -162,7 +158,7 @@ class Transfers:
             await self._changes.wait(lambda: self._core.has_jobs() or any(self._lanes_to_probe()))
 
     def _lanes_to_probe(self) -> list[_Lane]:
-        """The lanes that are paused for a probe which has not begun."""
+        """The lanes that are paused for a probe of the latency which has not begun."""
         lanes = self._deltas, self._versions
         return [lane for lane in lanes if lane.is_paused and not lane.is_probing]
 

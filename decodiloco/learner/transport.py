@@ -3,8 +3,6 @@
 It follows the tape and folds each record into the `LearnerCore`. It sends the core's messages, such
 as the `DeltaOffered` of an uploaded delta, to the syncer's inbox. `Transfers` moves the blobs.
 `changes` wakes whoever waits for the state, and `wait_log` logs long waits.
-
-A learner with an `invitation` is a guest in the run of a *host*, and cannot repair its servers.
 """
 
 from __future__ import annotations
@@ -152,7 +150,7 @@ class Transport:
         return self._unless_guest(f"{check}, then join again")
 
     def _unless_guest(self, text: str) -> str:
-        """This text, or for a guest, who cannot act on it, that the host does not answer."""
+        """This text, or for a guest, who cannot repair servers, that the host does not answer."""
         return "the host does not answer" if self.wait_log.invitation else text
 
     async def _follow_tape(self) -> None:

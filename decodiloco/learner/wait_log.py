@@ -2,9 +2,6 @@
 
 A wait has a `what`, such as "store", and a `why`. Its start and its end are each logged once,
 however often the caller retries.
-
-A *guest* has joined by an `invitation` the run of a *host*, whose servers it cannot repair.
-*Problems* are the leader's diagnoses of the run, which come with its heartbeats.
 """
 
 from __future__ import annotations
@@ -33,7 +30,8 @@ DOWNLOAD_LOG_SECONDS = 2.0  # for the first download of a learner; then: its pro
 class WaitLog:
     """The waits of one learner, by what is waited for: store, inbox, syncer.
 
-    A guest logs all services of its host as one wait. `log` adds the names of run and learner.
+    A guest cannot repair the services of its host, so it logs them all as one wait. `log` adds the
+    names of run and learner.
     """
 
     def __init__(

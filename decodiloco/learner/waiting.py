@@ -2,8 +2,6 @@
 
 `machine.holds` decides when to wait and what to do meanwhile. These classes do the waiting, one
 poll interval per call; the session calls again while `is_active`.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -88,9 +86,9 @@ class Hold:
 class Idle:
     """Answers rounds without training, until the model is the final one.
 
-    Fragments are copied and merged weights applied only between two steps, so it makes *idle
-    steps*, which change no weight. If all its work is merged and a round needs this learner, that
-    gets an empty delta. A delta needs a weight, so such a step counts one token.
+    Fragments are copied and merged weights applied only between two steps, so it counts steps that
+    change no weight. If all its work is merged and a round needs this learner, that gets an empty
+    delta. A delta needs a weight, so such a step counts one token.
 
     A learner that `is_parting` does not wait for a run that goes on without it.
     """

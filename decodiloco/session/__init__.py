@@ -11,16 +11,9 @@ The contract that opens docs/how-to/scripts.md is kept by these modules:
 Only `loops.released` and `check` look into the calling program.
 
 A delta begins here: `Session.step` reports each step to the `learner` package, which copies
-fragments and applies merged weights. The modules of this folder share these terms:
-
-- *alone*: how the script trains without decodiloco. The learners of a run divide that work.
-- *plain loop*: a script's own loop over `session.epochs()` or `session.steps()`. A *trainer*, such
-  as Lightning's, has its own loop and comes through `decodiloco.integrations`.
-- *member*: this process's membership in the run. Its `view` is what it knows of the run, and
-  `opened` has the settings with which the run was created.
-- *position*: where the script alone would be; see `machine`.
-- *slot*: a learner's number, from 0, in the order of first joins.
-- *H*: the steps between two merges of a fragment (`inner_steps`).
+fragments and applies merged weights. The learners divide the work that the script would do alone,
+without decodiloco. A script's own loop is followed by `loops`; a trainer such as Lightning's comes
+through `decodiloco.integrations`.
 """
 
 import importlib

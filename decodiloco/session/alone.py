@@ -2,8 +2,6 @@
 
 The script must then give the same bits as without decodiloco. So nothing here starts a thread,
 writes a file, installs a hook, draws a random number or reads a batch ahead.
-
-The *peak* is the highest learning rate that an optimizer or its scheduler states.
 """
 
 from __future__ import annotations

@@ -8,9 +8,6 @@
 
 Python closes a loop's generator in the same way after `break` as after an exception. So STOPPED
 does nothing yet: only the script's next use of the session shows that it has meant to stop.
-
-`stages` tells the launcher how far the script has come, by *marking* words such as "finished". A
-*sibling* is a learner that shares the main learner's folder.
 """
 
 from __future__ import annotations
@@ -89,7 +86,7 @@ class ScriptEnd:
         """What to raise after the leave. All scripts of a machine may then save the same file."""
         exception = self._policy.stages.stop_exception()
         if isinstance(exception, KeyboardInterrupt):
-            self._weights.turns.take(AFTER_EVALUATION)
+            self._weights.file_locks.take(AFTER_EVALUATION)
         return exception
 
     def through[T](self, items: Iterator[T]) -> Iterator[T]:

@@ -1,9 +1,6 @@
 """Fits a new run's settings to the script that creates it, and a script's length to its run.
 
 A setting that the user has given always stays; only the others are fitted.
-
-H is the number of steps between two merges of a fragment. The *peak* is the highest learning rate
-that an optimizer or its scheduler states.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """A thread that watches a script's progress, reports a hang with its stack, and ends the process.
 
 Whoever has started the script then restarts it: the launcher, torchrun or a scheduler. The limits
-are those of `process.hangs`. A *pause* lasts for as long as the script's `Activity` stays the same.
+are those of `process.hangs`.
 
 A hang that holds the GIL stops this thread too. So it touches the launcher's stage file at each
-look, and `launch.hang_watch` acts when that stops.
+poll, and `launch.hang_watch` acts when that stops.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ class Activity(NamedTuple):
 
 @dataclass(slots=True)
 class Pauses:
-    """A script's present pause, and its longest earlier ones."""
+    """A script's present pause, and its longest earlier ones.
+
+    A pause lasts for as long as its `Activity` stays the same.
+    """
 
     activity: Activity = field(default_factory=lambda: Activity("first step", 0))
     seconds: float = 0.0
@@ -70,7 +73,7 @@ class Pauses:
     longest_evaluation_seconds: float = 0.0
 
     def observe(self, activity: Activity, elapsed_seconds: float) -> None:
-        """Takes in one look, which came so long after the one before."""
+        """Takes in one poll, which came so long after the one before."""
         if activity == self.activity:
             self.seconds += counted_seconds(elapsed_seconds)
             return
@@ -148,13 +151,13 @@ class HangWatch:
 
     def _watch(self, activity: Callable[[], Activity]) -> None:
         try:
-            while self._look(activity):
+            while self._poll(activity):
                 self._launch.touch()
         finally:
             self._show("")
             self._launch.mark("unwatched")
 
-    def _look(self, activity: Callable[[], Activity]) -> bool:
+    def _poll(self, activity: Callable[[], Activity]) -> bool:
         """Waits for one interval, and acts on what the script did. Returns whether to go on."""
         began_seconds = time.monotonic()
         began_cpu_seconds = self._cpu_clock()

@@ -1,4 +1,4 @@
-"""`decodiloco.join`: checks a script's arguments, and builds its session with a policy and a loop.
+"""`decodiloco.join`: checks a script's arguments, and builds its session.
 
 session = decodiloco.join(model=model, optimizer=optimizer, data=loader, epochs=3)
 for epoch, loader in session.epochs():
@@ -6,10 +6,6 @@ for epoch, loader in session.epochs():
         loss = train_one_step(model, optimizer, batch)
         session.step(loss=loss)
     session.evaluate(validation_loss)
-
-The *policy* says which part of the script's work this learner takes, and the *loop* hands out its
-batches or steps. `Launch` is what the launcher has told this process; its `member` is set only
-under `replay retrain`.
 """
 
 from __future__ import annotations

@@ -341,7 +341,7 @@ class SharedLength(OwnLength):
 
         may_stripe = bool(view.stripe) and is_shared  # a run of release 0.4 has no stripes
         if self.length.batch.rows or (may_stripe and LoaderPasses(data).can_choose):
-            steps = pace.SLACK_CYCLES * opened.inner_steps
+            steps = pace.LAG_CYCLES * opened.inner_steps
             source = StripeSource(self.length, stripe, self.taken_rows.append, steps, repeats)
             return StripedBatches(data, 0 if is_shared else view.slot, cursor, source)
         if not is_shared:

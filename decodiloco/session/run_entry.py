@@ -2,9 +2,6 @@
 
 `join` and the integrations of trainers both come through here. `Launch` is what the launcher
 (`decodiloco up` or `decodiloco join`) has told this process; it is empty without one.
-
-A *member* is this process's membership in the run, and the *policy* says which part of the script's
-work it takes. The `Opening` is what the run was created with.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ The training thread only copies fragments, applies merged weights and reads smal
 else runs in the background, and the next `step` raises its errors.
 
 Calls go one way: `Session`, then its loop, the policy for the length, and the member of the run.
-The package's docstring defines these terms, and `shown_weights` those for the model's weights.
-A *shared* policy divides the script between learners. Those of one machine take *turns*, by a lock,
-to write the script's files. The launcher reads a script's *stages* from its *stage file*.
 """
 
 from __future__ import annotations
@@ -107,10 +104,10 @@ class Session:
         """
         if not has_ranks():  # a script may ask on one of them only
             self._finish_if_due()
-        turns = self._weights.turns
-        turns.note_guarded()
-        self._evaluations.best.may_save = turns.is_main
-        return turns.is_main
+        locks = self._weights.file_locks
+        locks.note_only_main_saves()
+        self._evaluations.best.may_save = locks.is_main
+        return locks.is_main
 
     @property
     def global_step(self) -> int:
@@ -386,7 +383,7 @@ class Session:
                 self._member.leave(reason, within_seconds)
             elif self._reporter.stays:
                 self._member.conclude()
-        self._weights.turns.end(AFTER_EVALUATION)
+        self._weights.file_locks.end(AFTER_EVALUATION)
         self._evaluations.close()
         if not (self.finished and Launch.read().stage_file):  # otherwise see `_on_exit`
             at_exit.unregister(self._on_exit)
@@ -414,7 +411,7 @@ class Session:
             self._evaluations.resume_training()
             self._shared.recover_rates()
             self._reporter.has_paused |= begins_epoch
-            self._averages.look(self._shared.position.own_steps, begins_epoch)
+            self._averages.correct(self._shared.position.own_steps, begins_epoch)
             self._weights.mark(is_training=True)
             self._weights.hide()
 
@@ -490,7 +487,7 @@ class Session:
         self.__exit__(None if error is None else type(error), error, None)
         if self.finished:
             self._weights.tell_launcher()
-        self._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
+        self._weights.file_locks.end(LAST_LINES)  # Python and torch take a while to exit
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
         """Reports a checked step from the learner's own weights, and ends the script if due."""

@@ -1,10 +1,7 @@
 """Tells the launcher how far a script has come, and notices the signals that it gets.
 
-Each stage is *marked* by a word in the launcher's stage file. From those words the launcher decides
+It appends a word for each stage to the launcher's stage file. From those words the launcher decides
 whether to restart a script that has exited.
-
-A script is *steady* after H steps (those between two merges of a fragment), or once it waits for
-the run. Its exit then no longer counts as a failure to start.
 """
 
 from __future__ import annotations
@@ -82,7 +79,11 @@ class ScriptStages:
             raise SystemExit("the host has moved to a fork; the next start joins it") from None
 
     def note_step(self, steps: int) -> None:
-        """Marks the first step, and the H-th, from which on the script counts as steady."""
+        """Marks the first step, and the H-th as "steady".
+
+        The exit of a script that is steady no longer counts as a failure to start. One that waits
+        for the run is marked so too.
+        """
         if steps == 1:
             self.launch.mark("stepped")
         if steps == self._member.opened.inner_steps:

@@ -1,10 +1,7 @@
 """Turns a step of the training loop into a `StepReport`, and hands it to the run's member.
 
 Within that call the learner copies fragments for deltas and applies merged weights. The run may
-then *hold* the learner: make it wait, because further steps would be wasted.
-
-`stages` tells the launcher how far the script has come.
-The *peak* is the highest learning rate that was seen, or that a scheduler states.
+then make the learner wait, because further steps would be wasted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""What a script tells the run with each delta: its speed, and figures to compare learners by.
-
-The *probe* times a few steps with twice the rows; see `SizeProbe`.
-"""
+"""What a script tells the run with each delta: its speed, and figures to compare learners by."""
 
 from __future__ import annotations
 

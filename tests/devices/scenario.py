@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.fragments.part import is_dtensor, local_tensor, part_of
-from decodiloco.learner.joining import load_moments
+from decodiloco.learner.joining import load_optimizer_state
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.ranks.wire import Wire, find_group
 from decodiloco.learner.tensors.model import LearnerTensors
@@ -138,7 +138,7 @@ class _Script:
         run = self.run
         run.open_tensors = lambda _: tensors
         core = run.load(learner, tensors.model.module, tensors.model.optimizers[0])
-        moments = load_moments(core, lambda job: job.run_on(run.store))
+        moments = load_optimizer_state(core, lambda job: job.run_on(run.store))
         self.outcome.seen[f"moments from {moments.source}"] += 1
         run.cores = [*(each for each in run.cores if each.state.learner != learner), core]
         assert run.admit(core.join_message("home", "test", moments)), run.complaints

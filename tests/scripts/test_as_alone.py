@@ -202,7 +202,7 @@ def test_a_plain_mean_is_not_corrected_for_divided_steps():
     for _ in range(99):
         model[0].data += 1
         swa.update_parameters(model)
-        horizon.look(0.5, begins_epoch=False)
+        horizon.correct(0.5, begins_epoch=False)
 
     assert swa.module[0].tolist() == pytest.approx([50, 50])
 

@@ -79,10 +79,10 @@ def warnings_of_turns(folder, turns, guarded=""):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for id_, name in turns:
-            watches[id_].begin_turn()
+            watches[id_].begin_saving()
             (folder / name).write_text(id_)
             os.utime(folder / name, (0, next(times)))
-            watches[id_].end_turn()
+            watches[id_].end_saving()
     return [str(each.message) for each in caught]
 
 

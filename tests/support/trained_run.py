@@ -82,7 +82,7 @@ class TrainedRun(SteppedRun):
         gpt = build_gpt(self.run.model)
         optimizer = build_optimizer(gpt, self.run.training)
         core = self.load(learner, gpt, optimizer)
-        moments = joining.load_moments(core, lambda job: job.run_on(self.store))
+        moments = joining.load_optimizer_state(core, lambda job: job.run_on(self.store))
         assert not moments.passed_over
         self.cores.append(core)
         fingerprint = fingerprint_of(torch.device("cpu"))

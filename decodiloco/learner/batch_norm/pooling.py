@@ -2,7 +2,7 @@
 
 A layer normalizes each channel by the mean μ and the deviation σ of its values in the batch. Of a
 few values these are mostly noise, and a part of the batch has fewer than the script alone. So such
-a layer uses μ' and σ' of a *pool*, a moving average over recent steps:
+a layer uses μ' and σ' of a moving average over recent steps, its `Pool`:
 
     y = γ (r (x - μ) / σ + d) + β,    r = σ / σ',    d = (μ - μ') / σ'
 

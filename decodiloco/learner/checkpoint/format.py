@@ -33,7 +33,7 @@ from decodiloco.fragments.part import Part
 
 RawArrays = dict[str, npt.NDArray[Any]]
 NamedArrays = Iterable[tuple[str, npt.NDArray[Any]]]
-Notes = dict[str, Any]
+Notes = dict[str, Any]  # plain values that describe the state, and name its arrays
 
 MOMENT_PREFIX = "moment/"  # of the arrays that hold optimizer state
 MODEL_PREFIX = "moment//"  # state of the model; older builds skip it like unknown moments

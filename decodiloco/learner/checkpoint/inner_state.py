@@ -1,16 +1,7 @@
 """One rank's shard of a learner's inner state: optimizers, untrained state, random states.
 
-Nothing here communicates with other ranks.
-
-`InnerState` captures it for a checkpoint, reads it from one, and restores it. The *notes* describe
-the state and name its arrays; see `format`.
-
-`ModelState` has what training changes in a model besides the trained parameters. Buffers and frozen
-parameters count from the checkpoint at which their values are no longer those of the join. Version
-counters would miss a write through `.data`, as most EMAs make. Buffers outside the state dict are
-caches by torch's convention, and do not count.
-
-An optimizer's *gate* holds its next step until its state is copied.
+`InnerState` captures it for a checkpoint, reads it from one, and restores it; `format` says how it
+is stored. Nothing here communicates with other ranks.
 """
 
 from __future__ import annotations
@@ -295,7 +286,13 @@ def _refuse_malformed() -> Iterator[None]:
 
 
 class ModelState:
-    """Buffers, extra state and frozen parameters, by name. Each problem is one warning."""
+    """What training changes in a model besides the trained parameters, by name.
+
+    That is extra state, and buffers and frozen parameters from the checkpoint at which their values
+    are no longer those of the join. Version counters would miss a write through `.data`, as most
+    EMAs make. Buffers outside the state dict are caches by torch's convention, and do not count.
+    Each problem is one warning.
+    """
 
     def __init__(self, model: nn.Module, unchecked: Sequence[str] = (), state: Any = None) -> None:
         has_state = state and (state.entries or state.plateaus)

@@ -1,8 +1,7 @@
 """What a learner knows about torch optimizers: where their state is, and how to set or reset it.
 
-State is in `optimizer.state`, by parameter or *shared* by all, and in *counters*: entries of
-`param_groups` that a step changes. *Fresh* state is what the optimizer's constructor made. *Paged*
-state is that of bitsandbytes, in managed memory.
+State is in `optimizer.state`, by parameter or shared by all, and in the entries of `param_groups`
+that a step changes (`GroupCounters`).
 """
 
 from __future__ import annotations
@@ -410,7 +409,8 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
 def is_paged(holder: object) -> bool:
     """Whether this is an optimizer of bitsandbytes with paged state, or a tensor of such state.
 
-    That looks like a CPU tensor, but under WSL the host may touch it only while no kernel runs.
+    Such state is in managed memory. It looks like a CPU tensor, but under WSL the host may touch it
+    only while no kernel runs.
     """
     return bool(getattr(holder, "is_paged", False))
 

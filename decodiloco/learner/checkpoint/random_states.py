@@ -1,6 +1,6 @@
 """Captures and restores the global random generators of torch, Python and numpy, for checkpoints.
 
-Their long states are arrays of the checkpoint. The few other numbers are in its *notes*.
+Their long states are arrays of the checkpoint. The few other numbers are in its `Notes`.
 """
 
 from __future__ import annotations

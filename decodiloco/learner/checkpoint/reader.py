@@ -1,6 +1,6 @@
 """Reads one rank's optimizer state from the blobs of a checkpoint of any number of ranks.
 
-The *notes* describe the state, and name the arrays that hold its tensors; see `format`.
+`format` says how it is stored.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """What a script has passed to `join` as `state`: an EMA, the best loss so far, a gradient scaler.
 
-It is part of the learner's checkpoints, like the extra state of a module. An entry whose tensors
-have the shapes of the model's, in their order, is a *copy* of the weights.
+It is part of the learner's checkpoints, like the extra state of a module.
 """
 
 from __future__ import annotations
@@ -106,7 +105,8 @@ class RegisteredState:
     def copies(self) -> dict[str, Pairs]:
         """The entries that are copies of the weights, each paired with the model's tensors.
 
-        These are the declared averages, or else all but the best weights, which stay as they are.
+        Their tensors have the shapes of the model's, in the same order. They are the declared
+        averages, or else all but the best weights, which stay as they are.
         """
         names = self.entries if self._declared is None else self._declared
         return {name: pairs for name in names if (pairs := self._pairs(name))}

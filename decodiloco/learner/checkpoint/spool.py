@@ -1,7 +1,7 @@
 """Holds copies of a checkpoint's arrays between their capture and their upload.
 
-They are in memory, or in a temporary file if they are large. Each array is a list of *lazy parts*:
-a size, and a function that loads those bytes. So the blob is written without being in memory whole.
+They are in memory, or in a temporary file if they are large. Each array is loaded in parts, on
+demand, so the blob is written without being in memory whole.
 """
 
 from __future__ import annotations

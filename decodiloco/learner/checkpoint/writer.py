@@ -1,7 +1,7 @@
 """Describes optimizer and model state as a checkpoint's notes, and collects one rank's tensors.
 
-The *notes* are plain values that name the arrays which hold the tensors; `format` defines them, and
-`reader` is the inverse. A `path` says where a value lies in the state, and names its array.
+`format` defines the notes, and `reader` is the inverse. A `path` says where a value lies in the
+state, and names its array.
 """
 
 from __future__ import annotations

@@ -4,11 +4,8 @@ Under `uses_disk`, a checkpoint is written to the disk and announced by `Checkpo
 then the newest is copied to the store and announced by `CheckpointStored`. Otherwise every
 checkpoint goes straight to the store.
 
-`state.checkpointing` is true from a checkpoint's capture until it is written. A *draft* is one that
-waits to be announced. Each `on_` function returns the state after one local event.
-
-A learner is *lost* once the syncer has declared it silent, until its next message is on the tape. A
-run's *rules* are the version of the protocol that it was created with.
+`state.checkpointing` is true from a checkpoint's capture until it is written. Each `on_` function
+returns the state after one local event.
 """
 
 from __future__ import annotations
@@ -73,12 +70,12 @@ def is_due(state: LearnerState) -> bool:
     if state.opening.run.retention.keep_checkpoints == 0:
         return True
     # It takes a merge since the last checkpoint, so that a stalled run does not pile them up.
-    steps = [draft.record.step for draft in state.drafted_checkpoints]
+    merges = [draft.record.step for draft in state.drafted_checkpoints]
     if isinstance(state.in_flight, CheckpointStored | CheckpointWritten):
-        steps.append(state.in_flight.step)
+        merges.append(state.in_flight.step)
     records = (state.checkpoints.get(state.learner), disk.recorded)
-    steps += [record.step for record in records if record is not None]
-    return state.step > max(steps, default=0)
+    merges += [record.step for record in records if record is not None]
+    return state.step > max(merges, default=0)
 
 
 def must_prove_alive(state: LearnerState) -> bool:

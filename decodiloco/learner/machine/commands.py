@@ -1,21 +1,8 @@
 """Derives a learner's pending commands from its state.
 
-Only *boundary* commands, which run between two steps, touch the live tensors, so training needs no
-lock on them. Background commands work on host copies while the next step runs.
-
-A delta is a fragment's *anchor*, the version last applied, minus a *copy* of its live tensors.
-`state.making` has the copies being uploaded. A *refresh* overwrites all fragments at once, to heal
-or at the run's end. *Pinned* versions are held for an evaluation. A version of -1 means none.
-
-`holds` decides when training waits instead of taking another step.
-
-`due_deltas` says which fragments a learner submits next, and for which rounds. With enough
-bandwidth, these are the open rounds. On a slower connection, uploads that queue would all be late.
-So only a few are under way, other rounds are skipped, and a fragment that was skipped twice is
-submitted out of turn, to join its next merge. Every fragment thus gets the same bandwidth.
-
-With *carry*, applying a version keeps the local progress that it lacks. A run's *rules* are the
-version of the protocol that it was created with.
+Only a `BoundaryCommand`, which runs between two steps, touches the live tensors, so training needs
+no lock on them. A `BackgroundCommand` works on host copies while the next step runs. `holds`
+decides when training waits instead of taking another step.
 """
 
 from __future__ import annotations
@@ -236,7 +223,7 @@ def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
 def _is_memory_limited(state: LearnerState) -> bool:
     """Whether the copies and waiting versions in host memory are limited in number.
 
-    Under *carry* a fragment can have an anchor, a copy and a new version at the same time.
+    Under carry a fragment can have an anchor, a copy and a new version at the same time.
     """
     return state.opening.run.adoption.carry and rules_of(state.rules).fits_bandwidth
 
@@ -322,6 +309,11 @@ def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool
 
 def due_deltas(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[int, int]]:
     """The deltas to submit next, as pairs of fragment and round, the most urgent first.
+
+    With enough bandwidth, these are the open rounds. On a slower connection, uploads that queue
+    would all be late. So only a few are under way, other rounds are skipped, and a fragment that
+    was skipped twice is submitted out of turn, to join its next merge. Every fragment thus gets the
+    same bandwidth.
 
     `soon` are fragments whose rounds are about to open; they have round 0 if they are not due yet.
     """

@@ -6,9 +6,6 @@ the handlers of deltas and of merged versions; this module has the others.
 `state.incarnation` is 0 until this process's `LearnerJoined` is folded. Before that, records of
 this learner's id are those of earlier incarnations, and say where it continues. A message's `said`
 is its sequence number, and its `adopted` lists the merged versions that the learner has applied.
-
-A fragment's *anchor* is the version last applied. With *carry*, applying one keeps the local
-progress that it lacks.
 """
 
 from __future__ import annotations
@@ -171,7 +168,7 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
 
 
 def _count_copies(state: LearnerState) -> LearnerState:
-    """Updates the number of copies in host memory, which only *carry* keeps for long."""
+    """Updates the number of copies in host memory, which only carry keeps for long."""
     if not state.opening.run.adoption.carry:
         return state
     if state.refresh:  # it overwrites everything, so the boundary keeps no copy for it

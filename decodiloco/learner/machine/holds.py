@@ -1,11 +1,9 @@
 """Decides when training waits, and what the training thread does meanwhile.
 
-A *hold* is a wait in place of steps that would only use up the run's tokens. It comes before the
-first round, while the run lacks learners, and once the run has trained all its tokens, or the
-script all its steps. The learner still answers rounds then: it copies fragments for their deltas,
-and trains a step if a round needs one. `learner.waiting` does the waiting.
-
-A fragment's *anchor* is the merged version last applied to it.
+Training waits where steps would only use up the run's tokens: before the first round, while the run
+lacks learners, and once the run has trained all its tokens, or the script all its steps. The
+learner still answers rounds then: it copies fragments for their deltas, and trains a step if a
+round needs one. `learner.waiting` does the waiting.
 """
 
 from __future__ import annotations

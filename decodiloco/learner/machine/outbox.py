@@ -1,13 +1,12 @@
 """Decides which message a learner sends next, and builds it.
 
 Messages of an incarnation are numbered 1, 2, 3 ... in their field `said`, and sent one at a time:
-each is *in flight*, and resent unchanged, until it or its refusal is on the tape. A message names
-only durable blobs: a *draft* is a stored delta or checkpoint that waits for its turn.
+each stays in `state.in_flight`, and is resent unchanged, until it or its refusal is on the tape. A
+message names only durable blobs: stored deltas and checkpoints wait for their turn in
+`state.drafts`.
 
 Messages also carry `Adoption`s, which report the merged versions that the learner has applied, and
 pieces of the script's journal (see `learner.journal`).
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -3,14 +3,7 @@
 Each `on_` function returns the state after one event. A delta is in `state.making` during its
 upload, in `drafts` until its message is sent, and in `sent` while it is on the tape. Events name
 deltas by their position on the tape. An `Adoption` is the learner's report that it has applied a
-merged version; that version becomes the fragment's *anchor*, the base of its next delta.
-
-A verdict against the content of a delta can start a *healing*: the learner overwrites all fragments
-with merged versions and resets its optimizer.
-
-With *carry*, applying a version keeps the local progress that it lacks. A *refresh* overwrites all
-fragments, to heal or at the run's end. A run's *rules* are the version of the protocol that it was
-created with.
+merged version; that version becomes the fragment's anchor, the base of its next delta.
 """
 
 from __future__ import annotations
@@ -173,7 +166,7 @@ def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
     """Ends a round's collecting, and forgets the deltas that the window has made useless.
 
     Those are superseded ones, and queued ones that overlap a delta being merged, as happens under
-    *carry*. Should the merge be abandoned, the round is answered again from a newer copy.
+    carry. Should the merge be abandoned, the round is answered again from a newer copy.
     """
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
@@ -378,7 +371,11 @@ def on_versions_applied(state: LearnerState, event: VersionsApplied) -> LearnerS
 
 
 def start_healing(state: LearnerState) -> LearnerState:
-    """Begins a healing: nothing is submitted until all live parameters are overwritten."""
+    """Begins to recover from a delta that was rejected for its content.
+
+    The learner will overwrite all fragments with merged versions and reset its optimizer. It
+    submits nothing until then.
+    """
     if state.refresh or state.leaving:
         return state
     fragments = tuple(replace(fragment, copy=None, answered=0) for fragment in state.fragments)
@@ -412,7 +409,7 @@ def _anchor_after(
 ) -> Anchor:
     """The anchor once `version` is applied: at this step, since that overwrites all earlier work.
 
-    Under *carry* unmerged work stays in the model, so the anchor's counters stay at the last merged
+    Under carry unmerged work stays in the model, so the anchor's counters stay at the last merged
     copy.
     """
     if refresh or not state.opening.run.adoption.carry:

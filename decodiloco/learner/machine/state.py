@@ -1,14 +1,13 @@
 """A learner's state as frozen values, and the commands that it can ask for.
 
-Holds steps, versions and manifests only: `LearnerCore` has the tensors, the session the clocks.
+Holds steps, versions and manifests only: `LearnerCore` has the tensors, the session the time.
 
 A delta moves through the state in this order: `FragmentState.copy` (in host memory), `making`
 (being encoded and uploaded), `drafts` (stored), `in_flight` (its message is sent) and `sent` (on
 the tape). It is forgotten when it is merged, left out, superseded or refused.
 
-A `position` is that of an event on the tape. `step` alone counts the run's merges, and
-`learner_step` this learner's optimizer steps. Under *carry*, applying a merged version keeps the
-local progress that it does not contain yet.
+A learner's disk caches the state under these field names. `step` alone counts the run's merges, and
+`learner_step` this learner's optimizer steps.
 """
 
 from __future__ import annotations
@@ -28,7 +27,8 @@ from streams.manifest import Manifest
 from streams.value import Value, replace
 
 LeaveReason = Literal["finished", "asked", "preempted", "failed"]
-# Why all fragments are to be overwritten at once: to heal, or because the run is closed.
+# Why all fragments are to be overwritten at once: to heal after a bad delta, or because the run is
+# closed.
 Refresh = Literal["", "heal", "close"]
 
 
@@ -80,7 +80,7 @@ NO_TRAFFIC = Traffic(
 class Anchor(Value):
     """The version that deltas are computed against, and the learner's counters at that point.
 
-    The counters are those at which the version was applied. Under *carry* they are those of the
+    The counters are those at which the version was applied. Under carry they are those of the
     learner's copy that was merged last.
     """
 
@@ -187,7 +187,7 @@ class FragmentState(Value):
     def merged_step_since_anchor(self, version: int) -> int | None:
         """The step of this learner's last merged copy, if `version` has it and the anchor does not.
 
-        None if there is no such copy. *Carry* keeps the progress since that step.
+        None if there is no such copy. Carry keeps the progress since that step.
         """
         is_merged = self.anchor.version < self.merged_version <= version
         is_newer = self.merged_step > self.anchor.learner_step
@@ -290,7 +290,7 @@ class LearnerState(Value):
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
     said: int = 0  # the sequence number of the last message sent, named as in the events
     making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its delta
-    copies_held: int = 0  # in memory under *carry*, as of the last boundary
+    copies_held: int = 0  # in memory under carry, as of the last boundary
     drafts: tuple[DraftDelta | DraftCheckpoint, ...] = ()  # blobs are durable; sent in this order
     in_flight: LearnerMessage | None = None  # resent until it is on the tape
     # Merges name deltas by position only, so the learner remembers which ones are its own.
@@ -409,7 +409,7 @@ class CopyFragments(Value):
 class ApplyVersions(Value):
     """Write fetched versions, as pairs of fragment and version, into the live parameters.
 
-    A refresh overwrites them whatever `run.adoption` says; *heal* also zeroes the moments.
+    A refresh overwrites them whatever `run.adoption` says; "heal" also resets the optimizers.
     """
 
     versions: tuple[tuple[int, int], ...]

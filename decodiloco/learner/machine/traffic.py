@@ -3,8 +3,6 @@
 Deltas report both to the syncer, which adapts the run to slow connections. `state.moved` has the
 bytes of this process, and `moved_earlier` those of earlier incarnations. `LineRates` is the stored
 name for bandwidths and latencies.
-
-A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

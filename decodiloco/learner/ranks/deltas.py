@@ -1,11 +1,8 @@
 """A delta of several ranks: each encodes its own blocks, and rank 0 joins the encoded bytes.
 
-Only *loose* blocks pass between ranks as float32, and rank 0 encodes them: those in which a shard
-ends, and all of a tensor that is sharded by columns. A residual stays where its blocks were
-encoded. A *span* is a tensor's name and a range of positions in it, flattened.
-
-The *wire* connects rank 0 with the other ranks, its *peers*. A *residual* is what compression has
-lost of a delta. A *slab* is as many values as rank 0 relays at a time.
+Only blocks that no rank can encode alone pass between ranks as float32, and rank 0 encodes them:
+those in which a shard ends, and all of a tensor that is sharded by columns. A residual stays where
+its blocks were encoded.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ from decodiloco.store.byte_buffer import Bytes, allocate_bytes
 from decodiloco.store.formats.codecs import byte_range, encoded_bytes, tensor_codec
 from decodiloco.store.formats.tensors import PreparedBlob
 
-Span = tuple[str, range]  # whole blocks of a tensor, by their positions
+Span = tuple[str, range]  # a tensor's name, and whole blocks by their flat positions in it
 Residual = dict[Span, Part]  # of one rank
 
 
@@ -148,8 +145,8 @@ class RootDeltas(_Encoder):
             send_request(self._wire, self._wire.peers, request)
             encoded = self._encode_own(fragment, copy.value, codec, held)
             theirs = self._receive_encoded(fragment, codecs)
-            for span in self._loose_spans(fragment):
-                encoded[span] = self._encode_loose(
+            for span in self._shared_spans(fragment):
+                encoded[span] = self._encode_shared(
                     copy, span, codecs[span[0]], _bytes_of_span(held, span)
                 )
         new_residual.value.update({span: piece.residual.data for span, piece in encoded.items()})
@@ -177,8 +174,8 @@ class RootDeltas(_Encoder):
                 )
         return received
 
-    def _loose_spans(self, fragment: int) -> Iterator[Span]:
-        """Yields the spans that no rank encodes by itself, each at most one slab long."""
+    def _shared_spans(self, fragment: int) -> Iterator[Span]:
+        """Yields the spans that no rank encodes by itself, of at most SLAB_ELEMENTS each."""
         for name, shape in self._shapes[fragment].items():
             encoded = [shards[name].blocks for shards in self._sharding.of_rank if name in shards]
             done = 0
@@ -189,10 +186,10 @@ class RootDeltas(_Encoder):
                     yield name, slab
                 done = stop
 
-    def _encode_loose(
+    def _encode_shared(
         self, copy: Handle[HostCopy], span: Span, codec: str, residuals: Sequence[Part] | None
     ) -> Encoded:
-        """Collects the float32 differences of a loose span from its owners, and encodes them."""
+        """Collects the float32 differences of a span from all its owners, and encodes them."""
         name, positions = span
         wire = self._wire
         own = self._sharding.own.get(name)
@@ -228,7 +225,7 @@ class RootDeltas(_Encoder):
             whole = np.frombuffer(residual[span[0]], np.uint8)
             return whole[byte_range(span[1], residual_codec(codecs[span[0]]))]
 
-        spans = *self._spans(0, fragment), *self._loose_spans(fragment)
+        spans = *self._spans(0, fragment), *self._shared_spans(fragment)
         own: Handle[Residual] = self._handles.new({span: cut(span).data for span in spans})
         send_request(
             self._wire, self._wire.peers, requests.TakeResidual(own.number, fragment, codec)

@@ -1,8 +1,7 @@
 """Numbers for values of which every rank keeps a part, such as a copy or a staged version.
 
-Rank 0 refers to its own part by a `Handle`, and names it to the other ranks, its *peers*, by the
-handle's number. When rank 0 drops the handle the number is *released*, and a later request tells
-the peers to drop their parts.
+Rank 0 refers to its own part by a `Handle`, and names it to the other ranks by the handle's number.
+When rank 0 drops the handle, a later request tells them to drop their parts.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A `number` names a value that the ranks keep until it is released; see `tensors.model.Handle`.
 "Then" says what follows a request on its channel.
 
-The other ranks are its *peers*. `ranks.handles` keeps the numbered values on both sides.
+`ranks.handles` keeps the numbered values on both sides.
 """
 
 from __future__ import annotations

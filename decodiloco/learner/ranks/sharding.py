@@ -1,8 +1,7 @@
 """Which rank has which shard of each tensor, and how shards are gathered and spread.
 
-A rank *holds* the part of a tensor that it trains. *Replicas*, which hold the same part as under
-DDP or HSDP, divide it by rows, and each *owns* one shard. So every element has one anchor in the
-whole learner, and is encoded and patched once.
+Ranks that train the same part of a tensor, as under DDP or HSDP, divide it by rows into one shard
+each. So every element has one anchor in the whole learner, and is encoded and patched once.
 """
 
 from __future__ import annotations
@@ -54,6 +53,9 @@ class Sharding:
     It divides the layout's `entries`. Without those, as at run creation, it describes the model's
     tensors, and the first replica owns all. Raises ModelUnfit unless the distinct parts of every
     tensor cover it exactly once.
+
+    A rank holds the part of a tensor that it trains, and owns the shard of that part for which it
+    computes deltas.
     """
 
     def __init__(

@@ -1,11 +1,9 @@
 """A learner's tensors across its ranks: rank 0's side and the other ranks' side of each call.
 
 `RootTensors` has the tensors of all ranks, as rank 0 sees them: those of one process. Each method
-sends the peers a request, which `PeerTensors` carries out, and does the same here.
+sends the other ranks a request, and does the same here.
 
 `PeerTensors` has the tensors of a rank other than 0, and carries out the requests of `RootTensors`.
-
-The *peers* are the ranks other than 0. A *handle* has the number by which all ranks know a value.
 """
 
 from __future__ import annotations

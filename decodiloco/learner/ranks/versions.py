@@ -1,11 +1,6 @@
 """A version for several ranks: rank 0 downloads, and each rank patches and keeps its own shards.
 
 Patches pass between ranks in their codec. Only a whole version, as on joining, passes as float32.
-
-To *stage* a version is to put it into host memory, ready to be applied. A rank's *base* is the
-version that it has already, to which the patches are added.
-
-The *peers* are the ranks other than 0. A *slab* is as many values as rank 0 relays at a time.
 """
 
 from __future__ import annotations
@@ -39,7 +34,8 @@ UNSOUND = -1  # a peer's reply in place of a checksum, if its base or a patch is
 class RootVersions:
     """Rank 0's side, for any thread; see the methods of these names in `LearnerTensors`.
 
-    A version counts as fetched when every rank has staged its shards.
+    A version counts as fetched when every rank has staged its shards: they are in host memory,
+    ready to be applied.
     """
 
     def __init__(

@@ -1,8 +1,5 @@
 """The tensors of a learner's anchors and submitted copies, independent of the protocol.
 
-A fragment's *anchor* is the merged version last applied to it, and the base of its next delta.
-Under *carry*, applying a version keeps the local progress that it does not contain.
-
 Call `load` for every fragment on joining, then `copy` and `adopt` (which applies a version) at each
 step boundary, all on the training thread. Arithmetic runs on the model's device, so nothing here
 waits for an accelerator.
@@ -48,7 +45,7 @@ class HostCopy(Value):
 
 
 class Anchors:
-    """Each fragment's anchor, and under *carry* its copies by the learner step they were made at.
+    """Each fragment's anchor, and under carry its copies by the learner step they were made at.
 
     The anchor is the merged fragment rounded to the live dtype; a delta is anchor minus live.
     """
@@ -118,7 +115,7 @@ class Anchors:
         """Writes a merged version into the live tensors by overwriting, blending or carrying.
 
         Blending is live <- alpha * live + (1 - alpha) * merged, in float32 (paper section D.1).
-        `merged_step` is used under *carry* only. It is the step of this learner's copy that was
+        `merged_step` is used under carry only. It is the step of this learner's copy that was
         made and merged between the anchor and this version, or None if there is no such copy.
         """
         if self._carry:

@@ -4,9 +4,8 @@
     C(x)                              the payload, and the sum of squares of what it decodes to
     R(x - C(x))                       the new residual; R errs by about a tenth of it with 4 bits
 
-A *block* is a fixed number of elements, and a *tile* a run of blocks that fits the CPU's cache.
-Whole blocks are encoded independently, so neither threads nor ranks change a bit. `_encode_tile` is
-the definition; `rotated_kernels.code_differences` gives the same bits.
+Blocks of BLOCK_ELEMENTS are encoded independently, so neither threads nor ranks change a bit.
+`_encode_tile` is the definition; `rotated_kernels.code_differences` gives the same bits.
 
 `active_elements` estimates how many elements of a tensor had a gradient, from its values before and
 after. Weight decay only shrinks elements, while a gradient moves about half of them away from zero.

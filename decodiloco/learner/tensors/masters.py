@@ -3,7 +3,7 @@
 Each optimizer step overwrites a parameter with its master, so a version must be written into both.
 
 `RegisteredCopies` keeps other copies of the weights in step, and `HiddenMasterWatch` notices
-masters that the user has not declared. Both compare *samples* of tensors, which are cheap to read.
+masters that the user has not declared. Both compare samples of tensors, which are cheap to read.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """Everything that a learner does to the tensors of one process. Knows nothing of the tape.
 
-`copy` takes a fragment to host memory, and `encode_delta` encodes its *anchor*, the version last
-applied, minus that copy. `patch` or `download` *stages* a merged version in host memory, and
-`adopt` applies it to the live tensors.
+`copy` takes a fragment to host memory, and `encode_delta` encodes its anchor minus that copy.
+`patch` or `download` puts a merged version into host memory, and `adopt` applies it to the live
+tensors.
 
 Under several ranks each has a `LearnerTensors` for its shards, and `ranks.tensors` drives them all.
-A rank *holds* the part of a tensor that it trains, and *owns* the shard of it for which it computes
-deltas. *Masters* are an optimizer's own copies of the parameters; see `masters`.
 """
 
 from __future__ import annotations
@@ -71,7 +69,7 @@ class Handle[T]:
 class LearnerTensors:
     """The live parameters, their anchors and the optimizers' state.
 
-    Without `shards`, this process owns every tensor whole.
+    Without `shards`, this process computes the deltas of every tensor whole; see `ranks.sharding`.
     """
 
     def __init__(self, opening: Opening, model: UserModel, shards: Shards | None = None) -> None:
@@ -146,7 +144,7 @@ class LearnerTensors:
         return Handle(self._anchors.copy(self._live(fragment), fragment, learner_step))
 
     def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
-        """Under *carry*, keeps only the copies of these steps, by fragment."""
+        """Under carry, keeps only the copies of these steps, by fragment."""
         for fragment, steps in enumerate(learner_steps):
             self._anchors.retain_copies(fragment, steps)
 

@@ -1,9 +1,4 @@
-"""A shard: the elements of a tensor for which one rank keeps anchors, deltas and patches.
-
-A *position* counts within the flattened tensor, an *index* within the flattened shard. Both rise
-together, so the shard's elements of any range of positions are a range of indices. A *run* is a
-stretch of the shard's elements at consecutive positions.
-"""
+"""A shard: the elements of a tensor for which one rank keeps anchors, deltas and patches."""
 
 from __future__ import annotations
 
@@ -27,7 +22,11 @@ SLAB_ELEMENTS = 2**20
 
 @dataclass(frozen=True)
 class Share:
-    """One rank's shard: a rectangular `part` of a tensor of `shape`."""
+    """One rank's shard: a rectangular `part` of a tensor of `shape`.
+
+    `position` counts within the flattened tensor, and `index` within the flattened shard. Both rise
+    together, so the shard's elements of any range of positions are a range of indices.
+    """
 
     shape: tuple[int, ...]
     part: Part
@@ -43,7 +42,7 @@ class Share:
 
         A block is that of the sum of squares, and so a multiple of those of all codecs.
         """
-        if self._run_elements < self.part.elements or not self.part.elements:
+        if self._contiguous_elements < self.part.elements or not self.part.elements:
             return range(0)
         first = self.position_of(0)
         stop = first + self.part.elements
@@ -72,15 +71,15 @@ class Share:
 
     def take(self, values: Floats, first: int) -> Floats:
         """The shard's elements among the tensor's `values` from position `first` on."""
-        runs = [values[run] for run in self._runs(first, len(values))]
-        return runs[0] if len(runs) == 1 else np.concatenate([values[:0], *runs])
+        pieces = [values[piece] for piece in self._contiguous_slices(first, len(values))]
+        return pieces[0] if len(pieces) == 1 else np.concatenate([values[:0], *pieces])
 
     def put(self, values: Floats, first: int, taken: Floats) -> None:
         """Writes the shard's elements `taken` into the tensor's `values`; the inverse of `take`."""
         done = 0
-        for run in self._runs(first, len(values)):
-            values[run] = taken[done : done + run.stop - run.start]
-            done += run.stop - run.start
+        for piece in self._contiguous_slices(first, len(values)):
+            values[piece] = taken[done : done + piece.stop - piece.start]
+            done += piece.stop - piece.start
 
     @cached_property
     def _axes(self) -> list[tuple[int, int, int]]:
@@ -88,15 +87,15 @@ class Share:
         return list(zip(self.shape, self.part.start, self.part.shape, strict=True))
 
     @cached_property
-    def _run_elements(self) -> int:
+    def _contiguous_elements(self) -> int:
         """How many consecutive elements the shard has between two gaps."""
         cut = [axis for axis, (size, _, held) in enumerate(self._axes) if held < size]
         return math.prod(self.part.shape[max(cut, default=0) :])
 
-    def _runs(self, first: int, elements: int) -> list[slice]:
-        """The shard's runs among so many elements from position `first` on, as slices of those."""
+    def _contiguous_slices(self, first: int, elements: int) -> list[slice]:
+        """Where the shard lies in so many elements from position `first` on, as slices of those."""
         indices = self.indices(range(first, first + elements))
-        length = self._run_elements
+        length = self._contiguous_elements
         if not indices:
             return []
         starts = np.arange(indices.start - indices.start % length, indices.stop, length)

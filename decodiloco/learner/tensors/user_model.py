@@ -1,8 +1,7 @@
 """The model and optimizers that a user passed to `join`, checked against the run.
 
-The `Opening` is what the run was created with, and its *layout* lists the trained tensors. Only
-those are merged, so all learners must have equal frozen ones. `ParameterGuard` checks after each
-step that the model still trains the parameters that it joined with.
+Only the trained tensors are merged, so all learners must have equal frozen ones. `ParameterGuard`
+checks after each step that the model still trains the parameters that it joined with.
 """
 
 from __future__ import annotations

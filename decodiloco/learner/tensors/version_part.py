@@ -5,10 +5,6 @@ version's own blob under its own key, and is checked against the tape. Otherwise
 their checksums. Patches are added as the merge has done, in one pass:
 
     ((base + patch 1) + patch 2) ...     in float32
-
-A blob is read and hashed in *chunks*. A chunk consists of *tiles*, each a range of one shard.
-
-A fragment's *anchor* is the version last applied to it.
 """
 
 from __future__ import annotations
@@ -58,7 +54,9 @@ class PartLayout:
     def __init__(self, shards: Mapping[str, Share], shapes: Mapping[str, tuple[int, ...]]) -> None:
         self.shards = dict(sorted(shards.items()))
         self.is_whole = self.shards == {name: Share.whole(shape) for name, shape in shapes.items()}
-        self.chunks: list[list[tuple[str, range]]] = []  # the tiles of each: a name, and indices
+        # A blob is read and hashed in chunks. Each is a list of tiles: a shard's name, and a range
+        # of its indices.
+        self.chunks: list[list[tuple[str, range]]] = []
         done = 0
         for name, shard in self.shards.items():
             rest = range(shard.part.elements)

@@ -2,8 +2,6 @@
 
 A difference is only a warning, since an edit may be harmless and the run must be able to continue.
 A second training is refused, since it would get the first one's result.
-
-A process *marks* each *stage* that it reaches, such as "joined", in the launcher's stage file.
 """
 
 from __future__ import annotations

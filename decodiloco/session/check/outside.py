@@ -1,7 +1,4 @@
-"""Warns of tensors that an optimizer trains beside the joined model, and that are not merged.
-
-At a *look* it compares the tensors' fingerprints with those of the last look.
-"""
+"""Warns of tensors that an optimizer trains beside the joined model, and that are not merged."""
 
 from __future__ import annotations
 
@@ -18,9 +15,9 @@ from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import address
 from decodiloco.learner.tensors.user_model import UserModel
 
-# `OutsideWatch` looks only after steps 1, 8, 64 and so on, since each look may wait for the device.
+# `OutsideWatch` checks only after steps 1, 8, 64 and so on, since that may wait for the device.
 STEPS_FACTOR = 8
-NAMES_PER_LOOK = 4
+WARNINGS_PER_CHECK = 4
 
 # The models that a restart restores, each with the ids of its master weights.
 KEPT: WeakKeyDictionary[nn.Module, set[int]] = WeakKeyDictionary()
@@ -32,24 +29,24 @@ def mark_kept(model: nn.Module, masters: Iterable[torch.Tensor] = ()) -> None:
 
 
 class OutsideWatch:
-    """Warns once for each tensor whose values differ between two looks."""
+    """Warns once for each tensor whose fingerprint differs between two checks."""
 
     def __init__(self, trained: UserModel) -> None:
         self._trained = trained
         self._named: set[int] = set()  # ids of the tensors that were warned of
         self._steps = 0
-        self._next_look = 1  # the step after which it looks again
-        # Fingerprints at the last look, by id and shape.
+        self._next_check_step = 1
+        # Fingerprints at the last check, by id and shape.
         self._seen: dict[tuple[int, torch.Size], object] = {}
 
     def after_step(self) -> None:
-        """Counts a step and, if a look is due, warns of a few tensors that have changed."""
+        """Counts a step and, if a check is due, warns of a few tensors that have changed."""
         self._steps += 1
-        if self._steps < self._next_look:
+        if self._steps < self._next_check_step:
             return
-        self._next_look *= STEPS_FACTOR
+        self._next_check_step *= STEPS_FACTOR
         unnamed = (tensor for tensor in self._changed() if id(tensor) not in self._named)
-        for tensor in islice(unnamed, NAMES_PER_LOOK):
+        for tensor in islice(unnamed, WARNINGS_PER_CHECK):
             self._named.add(id(tensor))
             warn(
                 f"a tensor of shape {tuple(tensor.shape)} in the optimizer changes in training, "
@@ -58,7 +55,7 @@ class OutsideWatch:
             )
 
     def _changed(self) -> list[torch.Tensor]:
-        """Returns the candidates that no restart restores and that changed since the last look."""
+        """Returns the candidates that no restart restores and that changed since the last check."""
         inside = {
             x
             for model, masters in list(KEPT.items())

@@ -1,8 +1,6 @@
 """Warns a script that has joined a run of what the run will do otherwise than the script says.
 
 The run's settings always apply. `identity` compares the script's files and optimizers.
-
-The *peak* is the highest learning rate that an optimizer or its scheduler states.
 """
 
 from __future__ import annotations

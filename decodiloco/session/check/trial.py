@@ -81,7 +81,7 @@ class Trial:
         groups = (group for each in self._trained.optimizers for group in each.param_groups)
         rates = [float(group["lr"]) for group in groups if group.get("lr") is not None]
         self._trace.steps.append(Step(number, shown, epoch, rates, loss, self._calls.take_rows()))
-        self._look()
+        self._record_variables()
 
     def pace(self, step: int, steps: float) -> bool:
         """Call it between two steps. Returns whether this learner has waited for a restart."""
@@ -93,7 +93,7 @@ class Trial:
             return False
         was_down = self._lock_step.wait(step)
         if self._lock_step.is_kill_due(step / steps, len(self._trace.steps) - self._evaluated):
-            self._look()
+            self._record_variables()
             self._trace.save(self._folder)
             self._lock_step.kill()
         return was_down
@@ -145,9 +145,9 @@ class Trial:
     def _is_untrained(self) -> bool:
         return weights_checksum(self._trained.module) == self._untrained
 
-    def _look(self) -> None:
+    def _record_variables(self) -> None:
         if self._variables is not None:
-            self._variables.look()
+            self._variables.record_values()
 
     def _note_own_evaluation(self) -> None:
         if self._phase == "training" and not self._trace.is_trainer:
@@ -159,7 +159,7 @@ class Trial:
             return
         self._trace.writes.append(self._write_of(opened, line))
         if opened.has_weights:  # a restart may load its variables from this file
-            self._look()
+            self._record_variables()
 
     def _is_ours(self, opened: Opened) -> bool:
         """Whether it is a log or another file of the run."""

@@ -28,7 +28,7 @@ from decodiloco.session.check.uses import Uses
 
 DEPTH_MAX = 3  # levels of containers and attributes below a variable
 MEMBERS_MAX = 64  # of a container that is looked into
-VALUES_MAX = 20_000  # in one look
+VALUES_MAX = 20_000  # in one call of `record_values`
 SAMPLED_ELEMENTS = 256  # of a tensor, for its checksum
 GLOBAL_GENERATOR = "torch's global generator"
 SCHEDULERS = LRScheduler, ReduceLROnPlateau  # the learning rates show what they do
@@ -61,7 +61,7 @@ class VariableWatch:
             if kind == "tensor":
                 self._first_tensors[found.name] = found.value
 
-    def look(self) -> None:
+    def record_values(self) -> None:
         """Adds a value to each variable."""
         for found, (kind, summary) in self._summaries():
             variable = self.variables.get(found.name)

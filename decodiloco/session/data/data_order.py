@@ -1,10 +1,6 @@
 """Decides which batch a learner reads next: an endless, reproducible order with a small cursor.
 
-A *pass* is one iteration over the loader, and a *place* is the index of a batch within it. The
-*cursor* goes to the run with each step, so that a restarted learner reads on where it was. An
-*indexed* loader reads samples by their index; any other is a *stream*.
-
-A learner's *stripe* is an interval within 0 to 1 that selects its places; see `stripes`.
+The cursor goes to the run with each step, so that a restarted learner reads on where it was.
 """
 
 from __future__ import annotations
@@ -48,8 +44,9 @@ class ResumableBatches:
     """Yields the batches after `cursor`, pass after pass. Give it `session.slot` and `.cursor`.
 
     `data` is a loader, which is shuffled differently for each slot, or a function from the slot to
-    that learner's own loader. An indexed dataset resumes without loading a sample. A stream is read
-    again from the start of the pass, unless `use_state` trusts the loader's `state_dict`.
+    that learner's own loader. An indexed dataset resumes without loading a sample. Any other, a
+    stream, is read again from the start of the pass, unless `use_state` trusts the loader's
+    `state_dict`.
     """
 
     def __init__(self, data: DataSource, slot: int, cursor: Any, use_state: bool = False) -> None:
@@ -95,7 +92,7 @@ class ResumableBatches:
         return self
 
     def seek(self, passes: int, batches: int) -> None:
-        """Starts at the place where a trainer's own checkpoint was made."""
+        """Starts where a trainer's own checkpoint was made."""
         self._at = self._at._replace(passes=passes, batches=batches)
 
     def __iter__(self) -> ResumableBatches:
@@ -148,13 +145,13 @@ class ResumableBatches:
         if is_unsplit and loader.generator is None:
             warn("all ranks may read the same batches; give the loader a DistributedSampler")
 
-    def _samples_per_place(self) -> int:
+    def _samples_per_count(self) -> int:
         """Returns how many samples, over all ranks, one count of the cursor stands for."""
         return self._passes.samples_per_batch
 
     def _read_cursor(self, cursor: Any) -> DataCursor:
         """Checks a cursor from the run and converts it to today's batch size. None is the start."""
-        size = self._samples_per_place()
+        size = self._samples_per_count()
         match cursor:
             case None:
                 return DataCursor(passes=0, batches=0, samples_per_batch=size, state=b"")
@@ -175,8 +172,8 @@ class DataShard(NamedTuple):
 
     `learners` are those that the run began with, and `run_passes` gives its completed passes. A
     loader that yields each batch `repeats` times in a row gives them all to one learner. `stripe`
-    gives the borders of this learner's stripe (see `stripes`), or None in a run of release 0.4.
-    `run_batches` are those that the run has trained, or None in a run of release 0.6 or earlier.
+    gives the borders of this learner's `Stripe`, or None in a run of release 0.4. `run_batches` are
+    those that the run has trained, or None in a run of release 0.6 or earlier.
     """
 
     slot: int
@@ -187,13 +184,13 @@ class DataShard(NamedTuple):
     run_batches: int | None = None
 
 
-def is_in_stripe(place: int, low: float, high: float) -> bool:
-    """Whether a place belongs to the learner with these borders; see `stripes`."""
-    return low <= place * GOLDEN % 2**64 / 2**64 < high
+def is_in_stripe(index: int, low: float, high: float) -> bool:
+    """Whether the batch or row of this index is in the `Stripe` with these borders."""
+    return low <= index * GOLDEN % 2**64 / 2**64 < high
 
 
 def sharded_order(slot: int, learners: int, batches: int) -> list[int]:
-    """Returns all places of a pass, from this slot's own start outwards in both directions."""
+    """Returns a pass's batch indices, from this slot's own start outwards in both directions."""
     start = first_window(slot, learners, batches)
     offsets = (-(n + 1) // 2 if n % 2 else n // 2 for n in range(batches))
     return [(start + offset) % batches for offset in offsets]
@@ -202,7 +199,7 @@ def sharded_order(slot: int, learners: int, batches: int) -> list[int]:
 class ShardedBatches(ResumableBatches):
     """Shards a stream, or any loader in a run of release 0.4, without knowing who else trains.
 
-    All learners shuffle a pass alike and see it as a ring. Each begins at a place of its own and
+    All learners shuffle a pass alike and see it as a ring. Each begins at a batch of its own and
     works outwards in both directions, and all begin the next pass when the run has a pass's worth
     of tokens. So a learner takes over what a slow, late or dead neighbour leaves.
 
@@ -264,7 +261,7 @@ class ShardedBatches(ResumableBatches):
         self._passes.shuffle(self.passes)
         batches = list(islice(self.loader.batch_sampler, 0, None, self._shard.repeats))
         order = sharded_order(self._shard.slot, self._shard.learners, len(batches))
-        return self._passes.choose([batches[place] for place in order], self._at.batches)
+        return self._passes.choose([batches[index] for index in order], self._at.batches)
 
 
 def loader_of(data: DataSource, slot: int) -> Any:

@@ -1,9 +1,4 @@
-"""Inspects a script's loader, and reads any pass over it in a reproducible order.
-
-A *pass* is one iteration over the loader, and its number determines how it is shuffled. An
-*indexed* loader reads samples by their index; any other is a *stream*. The *parts* of a loader are
-the loader itself and the samplers and datasets inside it.
-"""
+"""Inspects a script's loader, and reads any pass over it in a reproducible order."""
 
 from __future__ import annotations
 
@@ -60,6 +55,7 @@ class LoaderPasses:
         self._reader = loader  # what a stream is read through
         self._rank_seed = rank_seed()
         self.script_seed = 0  # for shuffling, if the loader has no generator
+        # Whether it reads samples by their index. Any other loader is a stream.
         self.is_indexed = (
             isinstance(loader, DataLoader)
             and not isinstance(loader.dataset, IterableDataset)

@@ -1,8 +1,8 @@
 """The one rule for the global generators of torch, NumPy and Python.
 
-What orders or splits the data is drawn *alike* in all learners: by a sampler, by a stream, and by
-the script before it iterates over an epoch. What is drawn for a sample or a step is drawn *apart*,
-from the first step on and also in loader workers.
+What orders or splits the data is drawn alike in all learners: by a sampler, by a stream, and by the
+script before it iterates over an epoch. What is drawn for a sample or a step differs between
+learners, from the first step on and also in loader workers.
 
 All learners read the whole of a stream and keep different items, so its items are drawn alike too.
 """

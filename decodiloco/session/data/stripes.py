@@ -1,9 +1,9 @@
 """Shards an indexed loader by the learners' speeds, in the order that the script reads it.
 
-Each place in that order has a number from 0 to 1: the fractional part of its index times the golden
-ratio, which spreads any stretch evenly. A learner walks through all places, and takes those in its
-*stripe* of these numbers. Stripes are as wide as learners are fast, so all walk at one pace, and a
-border can move at any time without a gap or an overlap.
+Each batch in that order, or each row if batches are split, has a number from 0 to 1: the fractional
+part of its index times the golden ratio, which spreads any stretch evenly. A learner walks through
+all of them, and takes those whose numbers are in its `Stripe`. Stripes are as wide as learners are
+fast, so all walk at one pace, and a border can move at any time without a gap or an overlap.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from streams.errors import UsageError
 
 
 class Stripe(NamedTuple):
-    """The places that a learner takes now. With `rows` of 0, a place is a batch; else a row."""
+    """The interval of numbers that a learner takes now: of rows, or of batches if `rows` is 0."""
 
     low: float
     high: float
@@ -36,20 +36,21 @@ class Stripe(NamedTuple):
 class StripeSource(NamedTuple):
     """What `StripedBatches` must know of script and run.
 
-    A learner that is over `slack_steps` behind the run skips what the others have taken.
+    A learner that is over `lag_steps_max` behind the run skips what the others have taken.
     """
 
     length: ScriptLength
     stripe: Callable[[], Stripe]
     on_rows: Callable[[int], None]  # of each batch that is handed out, if rows are divided
-    slack_steps: int
+    lag_steps_max: int
     repeats: int = 1  # see `DataShard`
 
 
 class StripedBatches(ResumableBatches):
     """Yields the batches of this learner's stripe, without end.
 
-    Its cursor counts the places that it has passed, so it holds for any part of the batch.
+    Its cursor and each `offset` count rows if batches are split, and otherwise batches. They count
+    those of all learners, so they hold for any part of the batch.
     """
 
     def __init__(self, data: DataSource, slot: int, cursor: Any, source: StripeSource) -> None:
@@ -58,34 +59,34 @@ class StripedBatches(ResumableBatches):
         self._rows = length.batch.rows  # of the script's batch; 0 if they are not divided
         super().__init__(data, slot, cursor)
         batches = (length.pass_batches and len(self.loader)) or ENDLESS_BATCHES
-        self._places = length.pass_rows if self._rows else batches // source.repeats  # in one pass
-        self._slack = source.slack_steps * length.step_batches * (self._rows or 1)  # in places
+        self._pass_size = length.pass_rows if self._rows else batches // source.repeats
+        self._lag_max = source.lag_steps_max * length.step_batches * (self._rows or 1)
         # Cursor and rows of each batch that is chosen but not handed out, since workers read ahead.
         self._ahead: deque[tuple[DataCursor, int]] = deque()
         self._chosen: list[int] = []  # the next batch's indices; too few wait for the next pass
-        # A first start has no slack, and so begins at the run's place.
-        self._endless = self._read(slack=0 if cursor is None else self._slack)
+        # A first start tolerates no lag, and so begins where the run is.
+        self._endless = self._read(lag_max=0 if cursor is None else self._lag_max)
 
     def __next__(self) -> Any:
         return next(self._endless)
 
-    def _samples_per_place(self) -> int:
+    def _samples_per_count(self) -> int:
         return self._passes.ranks if self._rows else self._passes.samples_per_batch
 
-    def _read(self, slack: float | None) -> Iterator[Any]:
+    def _read(self, lag_max: float | None) -> Iterator[Any]:
         """Yields the loaded batches from the cursor on, and moves the cursor with each.
 
-        It begins at the run's place instead if that is more than `slack` places ahead.
+        It begins at the run's offset instead if that is more than `lag_max` ahead.
         """
         passes = self.passes
-        first = self._at.batches  # the place in that pass to begin at
+        first = self._at.batches  # the offset in that pass to begin at
         order = self._passes.order
         drawn = 0  # passes whose order has been drawn
         # A sampler may shuffle in place, or keep a generator. Then each pass depends on all before.
         has_state = [*islice(order(0), 2)] != [*islice(order(0), 2)]
         while True:
-            place = self._caught_up(passes * self._places + first, slack)
-            passes, first = divmod(place, self._places)
+            offset = self._caught_up(passes * self._pass_size + first, lag_max)
+            passes, first = divmod(offset, self._pass_size)
             if has_state:
                 for missed in range(drawn, passes):
                     deque(order(missed), maxlen=0)  # draws the order, and drops it
@@ -97,43 +98,43 @@ class StripedBatches(ResumableBatches):
             passes += 1
             drawn = passes
             first = 0
-            slack = None
+            lag_max = None
 
     def _indices(self, order: Iterator[list[int]], passes: int, first: int) -> Iterator[list[int]]:
-        """Yields the sample indices of this learner's batches in a pass, from place `first` on."""
+        """Yields the sample indices of this learner's batches in a pass, from offset `first` on."""
         batches = islice(order, 0, None, self._source.repeats)
         block = 1 if self._rows else self._passes.block
-        places = ([row] for batch in batches for row in batch) if self._rows else batches
+        items = ([row] for batch in batches for row in batch) if self._rows else batches
         stripe = self._source.stripe()
-        start = passes * self._places
-        place = -1
-        for place, rows in enumerate(places):
-            if place >= first and is_in_stripe((start + place) // block, stripe.low, stripe.high):
+        start = passes * self._pass_size
+        offset = -1
+        for offset, rows in enumerate(items):
+            if offset >= first and is_in_stripe((start + offset) // block, stripe.low, stripe.high):
                 self._chosen += rows
                 if len(self._chosen) >= stripe.rows:
-                    yield self._pop_chosen_batch(passes, place)
+                    yield self._pop_chosen_batch(passes, offset)
                     stripe = self._source.stripe()
-                    first = self._caught_up(start + place) - start
-        if place < 0:
+                    first = self._caught_up(start + offset) - start
+        if offset < 0:
             raise UsageError(f"pass {passes + 1} over the data has no batch")
         is_alone = stripe[:3] == (0, 1, self._rows)
-        if is_alone and self._chosen and len(self._chosen) == (place + 1) % self._rows:
-            yield self._pop_chosen_batch(passes, place)  # the script's own short batch
+        if is_alone and self._chosen and len(self._chosen) == (offset + 1) % self._rows:
+            yield self._pop_chosen_batch(passes, offset)  # the script's own short batch
 
-    def _pop_chosen_batch(self, passes: int, place: int) -> list[int]:
-        """Returns the chosen indices as a batch, and queues the cursor after its last `place`."""
+    def _pop_chosen_batch(self, passes: int, offset: int) -> list[int]:
+        """Returns the chosen indices as a batch, and queues the cursor after its last `offset`."""
         rows = self._chosen
         self._chosen = []
-        self._ahead.append((self._at._replace(passes=passes, batches=place + 1), len(rows)))
+        self._ahead.append((self._at._replace(passes=passes, batches=offset + 1), len(rows)))
         return rows
 
-    def _caught_up(self, place: int, slack: float | None = None) -> int:
-        """Returns the run's place if it is over `slack` ahead of `place`, and otherwise `place`.
+    def _caught_up(self, offset: int, lag_max: float | None = None) -> int:
+        """Returns `offset`, or the run's if that is more than `lag_max` ahead.
 
-        Both count over all passes. The default slack grows as the stripe narrows: the more others
-        train, the less certain is the run's place.
+        Both count over all passes. The default `lag_max` grows as the stripe narrows: the more
+        others train, the less certain is the run's offset.
         """
         low, high, _, run_passes = self._source.stripe()
-        reached = round(run_passes * self._places)
-        slack = self._slack / (high - low) if slack is None else slack
-        return reached if reached - place > slack else place
+        reached = round(run_passes * self._pass_size)
+        lag_max = self._lag_max / (high - low) if lag_max is None else lag_max
+        return reached if reached - offset > lag_max else offset

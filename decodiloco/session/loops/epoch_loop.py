@@ -69,7 +69,7 @@ class EpochLoop(SharedLoop):
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         """Accounts for a step's batches, and returns the loader's cursor to send."""
-        if cursor or (tokens != self.tokens and not self._is_read_beside):
+        if cursor or (tokens != self.tokens and not self._is_read_in_background):
             raise UsageError(
                 f"session.step: the session has counted {self.tokens} tokens in `data` and "
                 "keeps its cursor; leave both out, or pass count_tokens to decodiloco.join"
@@ -84,7 +84,7 @@ class EpochLoop(SharedLoop):
 
     @property
     def is_within_step(self) -> bool:
-        return self.position.is_within_step(self._is_read_beside)
+        return self.position.is_within_step(self._is_read_in_background)
 
     @property
     def is_divided(self) -> bool:
@@ -93,7 +93,7 @@ class EpochLoop(SharedLoop):
     def batches_left(self) -> int:
         if self._member.view.has_ended:
             return 0
-        return self.position.batches_left(self._is_read_beside)
+        return self.position.batches_left(self._is_read_in_background)
 
     def begin_iteration(self) -> bool:
         """Takes back the batches that the script has only looked at, as by `next(iter(loader))`."""
@@ -115,7 +115,7 @@ class EpochLoop(SharedLoop):
         """Returns the next batch, with weights and schedulers ready for training on it."""
         if self.position.epoch_batches:
             self._after_batch()
-        if not self._is_read_beside:
+        if not self._is_read_in_background:
             self._schedules.pass_epochs()
         batch = next(self._batches)
         self._before_batch(batch)
@@ -125,7 +125,7 @@ class EpochLoop(SharedLoop):
         """Brings the schedulers up to date after an epoch's last batch."""
         self._policy.tracker.send(events.LoaderEnded())
         self._after_batch()
-        if self._policy.is_as_script and not self._is_read_beside:
+        if self._policy.is_as_script and not self._is_read_in_background:
             self._schedules.end_epoch()
         self._schedules.stay_within_total()  # the loop may have read ahead
 
@@ -177,7 +177,7 @@ class EpochLoop(SharedLoop):
             )
         if handed.is_used_up and self._extra_steps > self._member.opened.inner_steps + 1:
             warn("prefetching over inner_steps batches raises the loss; prefetch fewer")
-        has_trained = handed.taken and (self._policy.steps or handed.is_short)
+        has_trained = handed.taken and (self._policy.steps or handed.is_resized)
         if not (has_trained or self._member.view.has_ended):
             raise UsageError(
                 "session.epochs: an epoch had no step; train on the batches that it yields, "

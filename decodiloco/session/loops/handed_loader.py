@@ -1,8 +1,6 @@
 """The loader that `session.epochs` hands out for one epoch, in place of the script's own.
 
-It has the attributes of the script's loader, but yields only this learner's batches. An epoch is
-*short* if those are not as many as the script alone would take. Its length is *promised* once the
-script has asked for it before the first batch.
+It has the attributes of the script's loader, but yields only this learner's batches.
 """
 
 from __future__ import annotations
@@ -84,10 +82,10 @@ class EpochBatches(LoaderProxy):
     """
 
     __slots__ = (
+        "_announced_length",
         "_has_own_length",
         "_iterators",
         "_length",
-        "_promised",
         "_source",
         "_whole",
         "is_used_up",
@@ -102,17 +100,18 @@ class EpochBatches(LoaderProxy):
         self._whole = whole  # the batches of this epoch in the script alone
         self._has_own_length = has_own_length  # whether `len` may differ from the loader's
         self._length = max(1, source.batches_left())  # the newest estimate of this epoch's batches
-        self._promised = 0  # the length, if the script has asked for it before the first batch
+        self._announced_length = 0  # if the script has asked for it before the first batch
         self._iterators: WeakSet[_EpochIterator] = WeakSet()  # those that the script still holds
 
     @property
-    def is_short(self) -> bool:
+    def is_resized(self) -> bool:
+        """Whether this epoch has another number of batches than in the script alone."""
         return self._length != self._whole
 
     @property
     def has_all(self) -> bool:
-        """Whether no further batch comes, or the script has stopped at the promised length."""
-        has_stopped = 0 < self.taken == self._promised and not self._iterators
+        """Whether no further batch comes, or the script has stopped at the announced length."""
+        has_stopped = 0 < self.taken == self._announced_length and not self._iterators
         return has_stopped or self.taken >= self._length
 
     @property
@@ -136,14 +135,14 @@ class EpochBatches(LoaderProxy):
         return iterator
 
     def __len__(self) -> int:
-        """Returns this learner's batches of a short epoch, and otherwise the loader's length."""
+        """Returns this learner's batches of a resized epoch, and otherwise the loader's length."""
         if self._source.is_evaluating() or not self._has_own_length:
             return len(self._loader)
-        if self.is_short and released.wants_whole_length():
+        if self.is_resized and released.wants_whole_length():
             return len(self._loader)
         if not self.taken:
-            self._promised = self._length
-        return self._length if self.is_short else len(self._loader)
+            self._announced_length = self._length
+        return self._length if self.is_resized else len(self._loader)
 
     def __getattr__(self, name: str) -> Any:
         if name == "dataset" and self.is_used_up and self._has_own_length:
@@ -162,9 +161,9 @@ class EpochBatches(LoaderProxy):
         self._source.reopen()
 
     def _batches_left(self) -> int:
-        """Returns the batches to come. An epoch has at least one; a short one ends with a step."""
+        """Returns the batches to come. An epoch has at least one; if resized, whole steps."""
         left = 0 if self.taken >= self._length else self._source.batches_left()
-        must_go_on = not self.taken or (self.is_short and self._source.is_within_step)
+        must_go_on = not self.taken or (self.is_resized and self._source.is_within_step)
         return max(left, int(must_go_on))
 
     def _take(self, left: int) -> Any:
@@ -189,12 +188,12 @@ class _EpochIterator(Iterator[Any]):
         return len(self._batches)
 
     def __next__(self) -> Any:
-        """Returns the next batch. A script that calls `next` itself gets the promised number."""
+        """Returns the next batch. A script that calls `next` itself gets the announced number."""
         batches = self._batches
         if batches.is_used_up:
             raise StopIteration
         left = batches._batches_left()
-        promised_left = batches._promised - batches.taken
-        if 0 < promised_left != left and released.wants_promised_length():
-            left = promised_left
+        announced_left = batches._announced_length - batches.taken
+        if 0 < announced_left != left and released.wants_announced_length():
+            left = announced_left
         return batches._take(left)

@@ -1,9 +1,7 @@
 """What `EpochLoop` and `StepLoop` have in common: they follow a loop's batches and steps.
 
-A plain loop takes one or more batches, steps its optimizer, and *reports* that by `session.step`.
-An *extra step* is a report without a new batch: the loop has several optimizers, or has *read
-ahead* and now trains on batches that are counted already. A prefetcher may take batches *beside*
-the loop, on a thread of its own, which must not touch the model.
+A script's own loop over `session.epochs()` or `session.steps()` takes one or more batches, steps
+its optimizer, and reports that by `session.step`.
 """
 
 from __future__ import annotations
@@ -61,7 +59,8 @@ class SharedLoop:
         self._larger_steps = 0  # steps in a row with more batches than declared
         self._forbid_extra_steps()
         self._thread = threading.current_thread()  # the training thread
-        self._is_read_beside = False  # the last batch was taken on another thread
+        # The last batch was taken on a prefetcher's thread, which must not touch the model.
+        self._is_read_in_background = False
         # For each optimizer, the batches after which it has stepped, until the first report.
         self._stepped: dict[Any, set[int]] = {}
         with suppress(UsageError):  # without hooks, only UNREPORTED_BATCHES_MAX applies
@@ -92,6 +91,9 @@ class SharedLoop:
     def is_extra_step(self) -> bool:
         """Whether the run need not hear of this step: its batch is counted, or came too late.
 
+        A step has no new batch if the loop has several optimizers, or has read ahead and now trains
+        on batches that are counted already.
+
         Call it once for each step, since it counts such steps, and raises UsageError for too many.
         """
         if self.position.pending and not self._member.view.is_finished:
@@ -115,14 +117,14 @@ class SharedLoop:
         """Checks what the loop reports for a step, and returns the cursor to send."""
         policy = self._policy
         self._schedules.observe()  # a loop may not come back after the last batch of an epoch
-        if self._is_read_beside:
+        if self._is_read_in_background:
             self._schedules.follow()
         if not policy.steps:
             self._schedules.warn_if_not_passed()
         # A loop that reads ahead has taken more batches for its first step than for its second.
         took_fewer = policy.steps == 1 and self.position.pending < self.position.last_batches
-        self.reads_ahead |= took_fewer or self._is_read_beside
-        if not self._is_read_beside:
+        self.reads_ahead |= took_fewer or self._is_read_in_background
+        if not self._is_read_in_background:
             self._check_accumulation()
         if policy.is_as_script:
             totals = self._schedules.known_totals()
@@ -135,7 +137,7 @@ class SharedLoop:
 
     def _before_batch(self, batch: Any) -> None:
         """Counts a batch that is being handed out, and readies weights and schedulers for it."""
-        self._is_read_beside = threading.current_thread() is not self._thread
+        self._is_read_in_background = threading.current_thread() is not self._thread
         self._extra_steps = 0
         self._schedules.unobserved += 1
         if self._policy.tracker.send(BatchTaken()).pending > UNREPORTED_BATCHES_MAX:
@@ -144,13 +146,13 @@ class SharedLoop:
                 "session.step(loss=loss) after each optimizer step, and prefetch fewer"
             )
         self.tokens += self._count_tokens(batch)
-        if not self._is_read_beside:
+        if not self._is_read_in_background:
             self.on_resume(False)
             self._schedules.follow()
 
     def _after_batch(self) -> None:
         """Notes what the script has done to its schedulers, when it comes back from a batch."""
-        if not self._is_read_beside:
+        if not self._is_read_in_background:
             self._schedules.observe()
             if self._member.view.is_finished:
                 self.on_resume(False)

@@ -82,7 +82,7 @@ class LoopSchedules:
     def pass_epochs(self) -> None:
         """Moves those schedulers to the run's epoch, if a slow learner is still in an earlier one.
 
-        It may have been promised too many batches. Any learner may lag the run by H steps.
+        Its epoch may have announced too many batches. Any learner may lag the run by H steps.
         """
         position = self._policy.position
         if position.is_as_alone or not self._schedules:

@@ -20,8 +20,8 @@ from decodiloco.errors import warn
 from decodiloco.session.machine.position import Position
 
 SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
-ROUND_STEPS = 50  # a multiple of it, and the number before that, are *round* and never skipped
-# Further *usual* periods of a script, which are kept until a learner lags by USUAL_LAG_MAX steps.
+ROUND_STEPS = 50  # a multiple of it, and the number before that, are round and never skipped
+# Further usual periods of a script, which are kept until a learner lags by USUAL_LAG_MAX steps.
 SPLIT_PERIODS = (5, 8)  # with a split batch
 WHOLE_PERIODS = (10,)  # with whole ones
 USUAL_LAG_MAX = 20
@@ -42,7 +42,7 @@ def wants_whole_length() -> bool:
     return True
 
 
-def wants_promised_length() -> bool:
+def wants_announced_length() -> bool:
     """Whether the caller of `__next__` is `next` and no `for`, and may not expect an early end."""
     caller = sys._getframe(2)
     if "CALL" not in dis.opname[caller.f_code.co_code[caller.f_lasti]]:

@@ -206,9 +206,9 @@ def _follow_end(position: Position, run: RunView) -> Position:
 
 
 def _skip(position: Position, run: RunView) -> Position:
-    position = replace(position, slack_fraction=pace.slack_fraction_of(position, run))
+    position = replace(position, lag_fraction=pace.lag_fraction_of(position, run))
     # The first step of a loop that accumulates may be short, and so shows no size to skip by.
-    target = pace.run_count(position, run) - pace.slack_of(position, run) if run.reports > 1 else 0
+    target = pace.run_count(position, run) - pace.lag_max(position, run) if run.reports > 1 else 0
     skipped = pace.skipped_towards(position, target)
     done = position.done + skipped
     has_skipped = position.has_skipped or skipped > 0

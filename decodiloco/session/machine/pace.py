@@ -1,8 +1,8 @@
 """Keeps a learner's count near the run's: what the tokens of all learners amount to.
 
-A learner may *drift* from the run. Beyond a small drift it changes its part of the batch, and if it
-falls behind by more than its *slack*, it skips batches. A learner that divides the steps has no
-slack, and so skips all the time. Near the end the drift is made up, so that no learner idles.
+A learner that is further from the run than `drift_max` changes its part of the batch, and one that
+is behind by more than `lag_max` skips batches. One that divides the steps tolerates no lag, and so
+skips all the time. Near the end the drift is made up, so that no learner idles.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from decodiloco.session.machine.length import SAME_LENGTH_FRACTION
 from decodiloco.session.machine.position import Position
 
 # A learner may begin H steps ahead, and hears of the others late. So it may drift from the run by H
-# steps, or this many, before its part changes, and by SLACK_CYCLES times that before it skips.
+# steps, or this many, before its part changes, and by LAG_CYCLES times that before it skips.
 DRIFT_STEPS_MIN = 8
-SLACK_CYCLES = 2
+LAG_CYCLES = 2
 FIRST_CYCLES = 3  # one that it may train alone, and two until the others' pace is known
 DRIFT_SECONDS = 2.0  # for a learner with short steps to make up a delay; then: its part changes
 DRIFT_FRACTION_MAX = 0.1  # of all steps, for that time
-SLACK_FRACTION_MIN = 0.25  # of the steps left, so that a learner that skips ends with the others
+LAG_FRACTION_MIN = 0.25  # of the steps left, so that a learner that skips ends with the others
 LAST_DRIFTS = 4  # so many times its drift before the end, a learner begins to make that up
 # Its size stays while it would end within so many steps of the run, or this fraction of those left.
 END_ERROR_STEPS = 2
@@ -87,28 +87,28 @@ def misses_end(position: Position, run: RunView) -> bool:
     return error > max(END_ERROR_STEPS * position.last_batches, END_ERROR_FRACTION * left)
 
 
-def slack_of(position: Position, run: RunView) -> int:
+def lag_max(position: Position, run: RunView) -> int:
     """How far this learner may be behind the run before it skips."""
     if position.divides_steps:
         return 0
-    slack = SLACK_CYCLES * drift_max(position, run)
+    lag = LAG_CYCLES * drift_max(position, run)
     if position.has_skipped:
-        slack = min(slack, int(position.slack_fraction * run_left(position, run)))
+        lag = min(lag, int(position.lag_fraction * run_left(position, run)))
     # No smaller size can make up a lag that is longer than the rest of the run.
     if position.has_fewest_rows and is_aiming_at_end(position, run):
         tolerated = END_ERROR_STEPS * position.last_batches
-        slack = min(slack, max(0, run_left(position, run)) + tolerated)
-    return slack
+        lag = min(lag, max(0, run_left(position, run)) + tolerated)
+    return lag
 
 
-def slack_fraction_of(position: Position, run: RunView) -> float:
-    """The slack over the run's remaining count. It stays from the first skip on.
+def lag_fraction_of(position: Position, run: RunView) -> float:
+    """`lag_max` over the run's remaining count. It stays from the first skip on.
 
-    A slack that then fell at once would skip many steps in a row.
+    A limit that then fell at once would skip many steps in a row.
     """
     if position.has_skipped:
-        return position.slack_fraction
-    return max(SLACK_FRACTION_MIN, slack_of(position, run) / max(1, run_left(position, run)))
+        return position.lag_fraction
+    return max(LAG_FRACTION_MIN, lag_max(position, run) / max(1, run_left(position, run)))
 
 
 def first_count(position: Position, own: int, run: RunView) -> int:

@@ -5,11 +5,8 @@ cannot be divided so comes out of the steps.
 
 Learners begin with equal parts, and noise in their step times changes nothing. A part changes when
 learners come or go, or when this one has drifted from the run's step. It then takes a larger or a
-smaller size until it is level again, so no step has to be repeated or skipped. Near the end, such a
-learner takes the size with which its last step comes when the run has all its tokens.
-
-A learner's *share* is its fraction of the throughput of all learners, as in `BatchPart.share`. Its
-*lead* is how far its count is ahead of the run's step, and it is *level* while that is small.
+smaller size until it has made up that drift, so no step has to be repeated or skipped. Near the
+end, such a learner takes the size with which its last step comes when the run has all its tokens.
 """
 
 from __future__ import annotations
@@ -82,8 +79,8 @@ class BatchDivision(Value, kw_only=True):
     # A learner whose share does not fit into `rows_max` makes so many steps for each one.
     steps_factor: float
     size: Size  # what the next step takes
-    part: BatchPart  # what a step takes while the learner is level; reported to the run
-    share: float  # with `learners`, what the size was chosen for
+    part: BatchPart  # what a step takes while the learner has no drift; reported to the run
+    share: float  # of the throughput of all learners; with `learners`, what the size was chosen for
     learners: int
     direction: int = 0  # 1 while it is ahead of the run, and -1 while it is behind
     is_adapted: bool = False  # its size has changed, so its steps depend on timing anyway
@@ -115,7 +112,7 @@ def divide(
     sizes = tuple(sorted({_size_for(script, rows_max, fraction) for fraction in fractions}))
     evened = _evened_share(share, learners)
     steps_factor = max(1.0, evened / sizes[-1].fraction)
-    size, part = _level_part(script, sizes, evened, steps_factor)
+    size, part = _part_without_drift(script, sizes, evened, steps_factor)
     return BatchDivision(
         script=script,
         rows_max=rows_max,
@@ -148,7 +145,7 @@ def take_batches(division: BatchDivision) -> tuple[int, BatchDivision]:
 def follow(division: BatchDivision, share: float, learners: int, lead: float) -> BatchDivision:
     """The division after a step: with a new size if the learners, the share or the lead want one.
 
-    `lead` is scaled so that -1 to 1 is tolerated.
+    `lead` is how far its count is ahead of the run's, scaled so that -1 to 1 is tolerated.
     """
     direction = division.direction
     if abs(lead) > 1:
@@ -180,7 +177,7 @@ def _resized(division: BatchDivision) -> BatchDivision:
     """Gives it the `part` that is nearest to its share, and a `size` that undoes any drift."""
     sizes = division.sizes
     evened = _evened_share(division.share, division.learners)
-    size, part = _level_part(division.script, sizes, evened, division.steps_factor)
+    size, part = _part_without_drift(division.script, sizes, evened, division.steps_factor)
     steady = division.share / division.steps_factor
     if division.direction > 0:  # larger steps take longer, so the run catches up
         size = min((x for x in sizes if x.fraction > steady * MARGIN), default=sizes[-1])
@@ -190,18 +187,18 @@ def _resized(division: BatchDivision) -> BatchDivision:
     return replace(division, size=size, part=part, is_adapted=is_adapted)
 
 
-def _level_part(
+def _part_without_drift(
     script: ScriptBatch, sizes: tuple[Size, ...], share: float, steps_factor: float
 ) -> tuple[Size, BatchPart]:
     """The size that is nearest to this share, and its description for the run."""
     wanted = share / steps_factor
-    level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
+    nearest = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
     keeps_steps = wanted >= sizes[0].fraction
-    factors = _factors(script, level, steps_factor)
-    return level, BatchPart(
-        share=min(1.0, (level.fraction if keeps_steps else wanted) * steps_factor),
-        batches=level.batches,
-        rows=level.rows,
+    factors = _factors(script, nearest, steps_factor)
+    return nearest, BatchPart(
+        share=min(1.0, (nearest.fraction if keeps_steps else wanted) * steps_factor),
+        batches=nearest.batches,
+        rows=nearest.rows,
         script_batches=script.batches,
         script_rows=script.rows,
         limit=script.limit,

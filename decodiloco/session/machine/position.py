@@ -1,8 +1,8 @@
 """Where a learner is in its script: its epoch, batch and step, and the length of all three.
 
-A learner counts *batches*: those of a plain loop, or the optimizer steps of a trainer. It trains
-some and skips those that other learners have trained for it. If it needs more or fewer than the
-script has, its count is *stretched*, and is scaled back for all that the script sees.
+A learner counts the batches of a plain loop, or the optimizer steps of a trainer. It trains some
+and skips those that other learners have trained for it. If it needs more or fewer than the script
+has, its count is stretched to that number, and is scaled back for all that the script sees.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ class Position(Value, kw_only=True):
     is_read_ahead: bool = False  # its loader has ended since the last step on a new batch
 
     # How it skips.
-    periods: tuple[int, ...] = ()  # their multiples are *marks*, which are never skipped
+    periods: tuple[int, ...] = ()  # their multiples are marks, which are never skipped
     group: int = 1  # it skips only whole groups of so many batches; 0 while that is unknown
     has_skipped: bool = False
     lag: int = 0  # batches that marks have kept it from skipping
-    slack_fraction: float = 0.0  # see `pace`
+    lag_fraction: float = 0.0  # see `pace.lag_fraction_of`
 
     def script_step(self) -> int:
         """How many optimizer steps the script alone would have made by now.
@@ -336,7 +336,7 @@ class Position(Value, kw_only=True):
         length = self.length
         return min(length.pass_batches, length.steps - self.epoch * length.pass_batches)
 
-    def batches_left(self, is_read_beside: bool) -> int:
+    def batches_left(self, is_read_in_background: bool) -> int:
         """Estimates how many more batches this learner takes in this epoch; below 1 at its end.
 
         With divided steps they fill whole steps, unless another thread reads them.
@@ -344,12 +344,14 @@ class Position(Value, kw_only=True):
         left = math.ceil((self.epoch_end - self.done) * self.own_fraction - 1e-6)
         if self.divides_steps and self.accumulation > 1:
             left += -(self.epoch_batches - self.pending + left) % self.accumulation
-        elif self.divides_steps and not is_read_beside:  # it may accumulate without saying so
+        elif (
+            self.divides_steps and not is_read_in_background
+        ):  # it may accumulate without saying so
             left += -left % self.last_batches
         return left - self.pending
 
-    def is_within_step(self, is_read_beside: bool) -> bool:
+    def is_within_step(self, is_read_in_background: bool) -> bool:
         """Whether the script has taken some, but not all, batches of an optimizer step."""
         if self.accumulation > 1:
             return bool(self.epoch_batches % self.accumulation)
-        return bool(self.pending) and not is_read_beside
+        return bool(self.pending) and not is_read_in_background

@@ -3,9 +3,9 @@
 The script steps its schedulers as it would alone. They are stepped further here, for what the
 other learners have trained.
 
-A scheduler's *count* is how often it has stepped. It goes either *by epochs*, and is then placed at
-the start of each, or by steps, and is then placed before each batch. Unless the script declares
-which, its calls are *observed*: the batches between two of them are the scheduler's *period*.
+A scheduler that goes by epochs is moved at the start of each, and one that goes by steps before
+each batch. Unless the script declares which, `FollowedSchedule.observe` finds it out from its
+calls.
 """
 
 from __future__ import annotations
@@ -74,7 +74,9 @@ class FollowedSchedule:
         self._scheduler = scheduler
         # A scheduler goes back only by loading a state: that at the join, or after the last move.
         self._built = self._last = self._save()
-        self._seen = self._count()  # its count at the last look; any further step is the script's
+        self._seen = (
+            self._count()
+        )  # its `step_count` when last read; any further step is the script's
         self._calls: list[int] = []  # the batches before each of the script's first calls
         self._period = 0  # their median, once there are two
         self._rates = getattr(scheduler, "_last_lr", None)  # a new list after each call
@@ -229,7 +231,7 @@ class FollowedSchedule:
         return not (self.total or self._calls or self._is_given_time)
 
     def _note_count(self) -> tuple[int, bool]:
-        """Returns its steps since the last look, and whether it was called since."""
+        """Returns its steps since its count was last read, and whether it was called since."""
         seen = self._seen
         rates = self._rates
         self._seen = self._count()

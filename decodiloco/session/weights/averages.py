@@ -19,16 +19,16 @@ COSINE_MIN = 0.9  # between the update and w - e
 
 
 class AverageHorizon:
-    """Corrects the averages in a script's `state`. Call `look` around whatever updates them."""
+    """Corrects the averages in a script's `state`. Call `correct` around whatever updates them."""
 
     def __init__(self, trained: UserModel) -> None:
         self._trained = trained
-        # By name, a few values of each average at the last look.
+        # By name, a few values of each average at the last call.
         self._samples: dict[str, torch.Tensor] = {}
         self._horizons: dict[str, float] = {}  # by name, the largest 1 / a so far
 
-    def look(self, own_steps: float, begins_epoch: bool) -> None:
-        """Moves each average that was updated since the last look on, for the others' steps.
+    def correct(self, own_steps: float, begins_epoch: bool) -> None:
+        """Moves each average that was updated since the last call on, for the others' steps.
 
         `own_steps` is 1 / k. Unless that is 1, it waits for the device.
         """

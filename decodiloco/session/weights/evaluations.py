@@ -67,7 +67,7 @@ class Evaluations:
         self._has_worked = False  # some function has returned, so the mode is no cause of errors
         self._left_modes: Modes = {}  # as the last evaluation has left them, until training goes on
         # Warns if a restart has forgotten the best loss, so that a worse model may be saved.
-        stage_file = weights.turns.stage_file
+        stage_file = weights.file_locks.stage_file
         self.best = LostBestWatch(trained.state, stage_file, self._member.view.is_restart)
         if results.sign < 0 and not self._member.opened.evaluates_reward:
             warn(
@@ -81,12 +81,12 @@ class Evaluations:
             with self.merged_weights():
                 return call.run()
         is_last = self._member.view.is_finished
-        cores = self._weights.turns.using_idle_cores() if is_last else nullcontext()
+        cores = self._weights.file_locks.using_idle_cores() if is_last else nullcontext()
         with self._evaluation_mode(), self.merged_weights(), torch.no_grad(), cores:
             result = self._run_explained(call)
             self._record(self._results.read(result, name, call), name, call)
             if result is None:
-                self.best.look()
+                self.best.note_own_best()
                 self.best.follow_own()
         return result
 
@@ -122,7 +122,7 @@ class Evaluations:
 
     def resume_training(self) -> None:
         self._left_modes = {}
-        self.best.look()
+        self.best.note_own_best()
 
     def end_training(self) -> None:
         """Gives a script that stops after an evaluation the modes that it would have alone."""
@@ -200,9 +200,9 @@ class Evaluations:
         elif is_shown:
             # The merged weights stay until training goes on, so that the script can save them.
             self._weights.keep(bool(self._loop and self._loop.has_batch))
-            # A plain loop may save next, so it waits for its turn at the script's files.
+            # A plain loop may save next, so it waits for the lock on the script's files.
             if self._loop is not None:  # trainers have folders of their own
-                self._weights.turns.take_after_evaluation()
+                self._weights.file_locks.take_after_evaluation()
 
     def _report(self, value: float, /, name: str = "") -> None:
         """The `Report` that `merged_weights` yields."""

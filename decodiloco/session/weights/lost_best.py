@@ -1,8 +1,6 @@
 """Notices that a kill came between a script's best evaluation and the checkpoint of its `state`.
 
 The restart then has an older best loss, and a model between the two replaces the best file.
-
-The *stage file* is where a script tells its launcher how far it has come.
 """
 
 from __future__ import annotations
@@ -50,8 +48,8 @@ class LostBestWatch:
         """For an evaluation without a result: if the script's best then falls, that is the loss."""
         self._own_before = self._state.best_number()
 
-    def look(self) -> None:
-        """Call it when the script has dealt with its last evaluation."""
+    def note_own_best(self) -> None:
+        """Completes `follow_own`. Call it when the script has dealt with its last evaluation."""
         before, self._own_before = self._own_before, None
         if before is not None and (own := self._state.best_number()) is not None and own < before:
             self.note(own)
@@ -61,7 +59,7 @@ class LostBestWatch:
 
         Call it at the end, since a better model may yet come.
         """
-        self.look()
+        self.note_own_best()
         was_replaced = self._is_replaced
         self._is_replaced = False
         if was_replaced and self.may_save and self._state.has_best():

@@ -1,7 +1,7 @@
 """Notices that a learner saves its evaluated weights over those that another one has saved.
 
 Learners evaluate different merges and each has its own best loss, so a worse model may replace a
-better one. They save in turns, so a file that changes during a turn is this learner's.
+better one. They save under a lock, so a file that changes while this learner has it is its own.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FOLDER_ENTRIES_MAX = 200  # so that a folder of data does not use them all up
 
 
 class OverwriteWatch:
-    """Compares the model files of the working folder around each turn. `logs` is the launcher's."""
+    """Compares the model files of the working folder around each save. `logs` is the launcher's."""
 
     def __init__(self, logs: Path) -> None:
         self._run_folder = logs.parent
@@ -29,7 +29,7 @@ class OverwriteWatch:
         self._is_stopped = False
         # The files as they were at the join, or as this learner has last written them.
         self._own = self._model_files()
-        self._before: dict[str, int] | None = None  # at the start of the turn, while it lasts
+        self._before: dict[str, int] | None = None  # when the lock was taken, while it is held
 
     def stop(self) -> None:
         """Ends the watch of all learners of this machine."""
@@ -38,11 +38,11 @@ class OverwriteWatch:
             with suppress(OSError):
                 self._settled.touch()
 
-    def begin_turn(self) -> None:
+    def begin_saving(self) -> None:
         if self._before is None and not self._settled.exists():
             self._before = self._model_files()
 
-    def end_turn(self) -> None:
+    def end_saving(self) -> None:
         """Warns if the script has written a file that another learner had written last."""
         before = self._before
         if before is None:

@@ -1,11 +1,9 @@
 """Tracks which weights a script's model holds, so that it saves those that it has evaluated.
 
-A model usually holds the learner's *own* weights. For an evaluation, the merged weights are *shown*
-in their place, and later *hidden* again. Where the session hands out batches or steps, they stay
-until training goes on. The script may also have *loaded* weights, such as its best ones, which must
-not be lost. After the run's end, the model holds the *final* weights.
-
-The learners of one machine take *turns*, by a lock, to write the script's files; see `siblings`.
+A model usually holds the learner's own weights. For an evaluation, `show` puts the merged weights
+in their place, until `hide`. Where the session hands out batches or steps, they stay until training
+goes on. The script may also load weights, such as its best ones, which must not be lost. After the
+run's end, the model holds the final weights.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.launch import Launch
-from decodiloco.session.weights.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
+from decodiloco.session.weights.siblings import AFTER_EVALUATION, LAST_LINES, FileLocks
 
 # A stale step takes its gradient at the merged weights. So many are tolerated, plus this fraction.
 STALE_STEPS_MIN = 16
@@ -38,7 +36,9 @@ class ShownWeights:
     """Swaps a model between own, merged and final weights. Every rank must make the same calls."""
 
     def __init__(self, trained: UserModel, member: Member) -> None:
-        self.turns = FileTurns()  # at the script's files, with the other learners of this machine
+        self.file_locks = (
+            FileLocks()
+        )  # on the script's files, against this machine's other learners
         self.is_evaluating = False  # from `show`, with its download, until training goes on
         self._trained = trained
         self._member = member
@@ -85,7 +85,7 @@ class ShownWeights:
         """Puts the merged weights into the model, unless it has them already."""
         self.is_evaluating = True
         self._trained.hooks.is_paused = True
-        self.turns.end(AFTER_EVALUATION)
+        self.file_locks.end(AFTER_EVALUATION)
         if not self._is_shown:
             self._own = []
             self._member.show_merged()
@@ -149,7 +149,7 @@ class ShownWeights:
         self._marked = []
         self._copies = []
         self._stale_steps += has_stepped
-        self.turns.end(AFTER_EVALUATION)
+        self.file_locks.end(AFTER_EVALUATION)
         self._member.hide_merged()
         for live, move in moves:
             live.add_(move.to(live.device))
@@ -166,7 +166,7 @@ class ShownWeights:
         return [parameter for parameter, mark in marked if fingerprint(parameter) != mark]
 
     def finish(self, may_train: bool, is_lazy: bool = False) -> None:
-        """Remembers the final weights, which the model holds now, and waits for the turn to save.
+        """Remembers the final weights, which the model holds now, and waits for the lock to save.
 
         A loop that `may_train` on batches read ahead needs a whole copy for `restore_final`, on
         each replica. With `is_lazy`, for a loop that has shown no sign of reading ahead, the
@@ -187,7 +187,7 @@ class ShownWeights:
                 with_hooks(optimizer).register_step_pre_hook(untraced(copy_weights))
         elif may_train:
             copy_weights()
-        self.turns.take(LAST_LINES)
+        self.file_locks.take(LAST_LINES)
 
     def restore_final(self) -> None:
         """Undoes what the loop has done to the model and its averages since `finish`."""

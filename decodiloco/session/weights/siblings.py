@@ -1,13 +1,8 @@
-"""Lets the learners of one machine, which share the script's files, take turns at them.
+"""Lets the learners of one machine, which share the script's files, write them one at a time.
 
-A turn is a POSIX lock on one byte of a file: it ends with its process, and no worker of a loader
-inherits it. Only a learner's first rank takes turns; the others wait for it in their collectives.
-
-One learner of a folder is the *main* one, and the others are its *siblings*. A script is *guarded*
-once it has asked for `is_main`: then only the main learner saves.
-
-The *stage file* is where a script tells its launcher how far it has come; the lock's file lies
-beside it.
+Each lock is a POSIX lock on one byte of a file beside the launcher's stage file: it ends with its
+process, and no worker of a loader inherits it. Only a learner's first rank takes locks; the others
+wait for it in their collectives.
 """
 
 from __future__ import annotations
@@ -29,17 +24,18 @@ from decodiloco.session.weights.overwrites import OverwriteWatch
 
 LAST_LINES_SECONDS_MAX = 300.0  # for another script of this machine to end; then: a warning
 SAVE_SECONDS_MAX = 10.0  # for another script of this machine to save; then: both go on
-TURN_POLL_SECONDS = 0.01  # for a turn at the script's files; then: another look
-# The two turns, each as the byte that it locks.
+FILE_LOCK_POLL_SECONDS = 0.01  # for a lock on the script's files; then: another attempt
+# The two locks, each as the byte that it locks.
 LAST_LINES = 0  # for what a script does after its training, until it exits
 AFTER_EVALUATION = 1  # for saving the evaluated weights until training goes on, or after Ctrl-C
 
 
-class FileTurns:
-    """Takes and ends this learner's turns. Without a launcher's folder, both do nothing.
+class FileLocks:
+    """Takes and ends this learner's locks. Without a launcher's folder, both do nothing.
 
-    The main learner has LAST_LINES from its join on, so the others find what it has saved. Those of
-    a guarded script then share that turn.
+    The main learner of a folder has LAST_LINES from its join on, so that the others, its siblings,
+    find what it has saved. If the script has asked for `is_main`, only the main learner saves, and
+    the siblings share that lock.
     """
 
     def __init__(self) -> None:
@@ -49,12 +45,12 @@ class FileTurns:
         self._last_lines_began_seconds: float | None = None  # in a sibling
         path = Path(launch.stage_file).parent / "turns.lock"
         # A script in a container may not have the launcher's folder.
-        has_turns = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
-        # The launcher's, if this process takes turns.
-        self.stage_file = launch.stage_file if has_turns else ""
-        self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if has_turns else None
+        takes_locks = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
+        # The launcher's, if this process takes locks.
+        self.stage_file = launch.stage_file if takes_locks else ""
+        self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if takes_locks else None
         self._guard_note = path.with_name(main_learner.GUARD_NOTE)
-        has_siblings = has_turns and launch.learners not in ("", "1")
+        has_siblings = takes_locks and launch.learners not in ("", "1")
         # All of the machine's, which are idle while the others wait for this learner's last lines.
         self._cores = int(launch.cores or 0) if has_siblings and not given_rank() else 0
         self._siblings = int(launch.learners) - 1 if has_siblings else 0
@@ -63,8 +59,8 @@ class FileTurns:
             main_learner.note_guard()
             self.take(LAST_LINES)
 
-    def note_guarded(self) -> None:
-        """Notes that only the main learner saves, so that none needs a turn for that."""
+    def note_only_main_saves(self) -> None:
+        """Notes that only the main learner saves, so that none needs a lock for that."""
         main_learner.is_main()
 
     @contextmanager
@@ -86,48 +82,48 @@ class FileTurns:
             torch.set_num_threads(1)
 
     def take_after_evaluation(self) -> None:
-        """Waits for the turn to save the evaluated weights, and watches what is saved in it."""
+        """Waits for the lock to save the evaluated weights, and watches what is saved in it."""
         self.take(AFTER_EVALUATION)
         if self._overwrites is not None and not main_learner.has_asked():
-            self._overwrites.begin_turn()
+            self._overwrites.begin_saving()
 
-    def take(self, turn: int) -> None:
-        """Waits for a turn. After a time limit it goes on without it."""
-        if turn == AFTER_EVALUATION and main_learner.has_asked():
+    def take(self, lock: int) -> None:
+        """Waits for a lock. After a time limit it goes on without it."""
+        if lock == AFTER_EVALUATION and main_learner.has_asked():
             return
-        self._wait_for(turn)
-        if turn == LAST_LINES and not self.is_main:
+        self._wait_for(lock)
+        if lock == LAST_LINES and not self.is_main:
             self._last_lines_began_seconds = time.monotonic()
 
-    def _wait_for(self, turn: int) -> None:
-        seconds = LAST_LINES_SECONDS_MAX if turn == LAST_LINES else SAVE_SECONDS_MAX
-        for look in range(int(seconds / TURN_POLL_SECONDS)):
+    def _wait_for(self, lock: int) -> None:
+        seconds = LAST_LINES_SECONDS_MAX if lock == LAST_LINES else SAVE_SECONDS_MAX
+        for attempt in range(int(seconds / FILE_LOCK_POLL_SECONDS)):
             # The main learner may first ask in its last lines, while this one waits.
-            is_shared = turn == LAST_LINES and not self.is_main and self._guard_note.exists()
+            is_shared = lock == LAST_LINES and not self.is_main and self._guard_note.exists()
             try:
-                self._lock((fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, turn)
+                self._lockf((fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, lock)
                 return
             except BlockingIOError, PermissionError:
-                if not look:
+                if not attempt:
                     REAL_HOST.logger("learner").info("waiting for another script's file writes")
-                time.sleep(TURN_POLL_SECONDS)
-        if turn == LAST_LINES:
+                time.sleep(FILE_LOCK_POLL_SECONDS)
+        if lock == LAST_LINES:
             warn(
                 f"another script on this machine has not ended in {seconds:.0f} s, so both now run "
                 "at once; write files only `if session.is_main`"
             )
 
-    def end(self, turn: int) -> None:
-        """Gives up a turn, if this process has it."""
-        if turn == AFTER_EVALUATION and self._overwrites is not None:
+    def end(self, lock: int) -> None:
+        """Gives up a lock, if this process has it."""
+        if lock == AFTER_EVALUATION and self._overwrites is not None:
             if main_learner.has_asked():
                 self._overwrites.stop()
-            self._overwrites.end_turn()
-        if turn == LAST_LINES and self._last_lines_began_seconds is not None:
+            self._overwrites.end_saving()
+        if lock == LAST_LINES and self._last_lines_began_seconds is not None:
             Launch.read().mark_last_lines(time.monotonic() - self._last_lines_began_seconds)
-        self._lock(fcntl.LOCK_UN, turn)
+        self._lockf(fcntl.LOCK_UN, lock)
 
-    def _lock(self, command: int, turn: int) -> None:
-        """Applies a `lockf` command to the byte of a turn."""
+    def _lockf(self, command: int, lock: int) -> None:
+        """Applies a `lockf` command to the byte of a lock."""
         if self._file is not None:
-            fcntl.lockf(self._file, command, 1, turn)
+            fcntl.lockf(self._file, command, 1, lock)

@@ -1,8 +1,8 @@
-"""Reads the results of a script's evaluations, and knows which one *decides* the best model.
+"""Reads the results of a script's evaluations, and knows which one decides the best model.
 
 That is the one which `monitor` names. Without `monitor`, it is the result without a name, or one
 with a usual name such as `val_loss`. The run takes its lowest value for the best. So this also
-watches for a *score*, such as an accuracy, that the script has not declared with
+watches for a score, such as an accuracy, that the script has not declared with
 `greater_is_better`.
 """
 
@@ -30,7 +30,7 @@ RISING_EVALUATIONS = 3  # after the first, before a result is suspected of being
 SERIES_MAX = 64  # evaluations that are remembered, besides the newest
 # A result this close to the training loss, which rises no more than this, is a settled loss.
 SETTLED_GAP, SETTLED_RISE = 0.5, 0.25
-LEVEL_FALL = 0.01  # a score that is at its best from the first evaluation on falls no further
+PLATEAU_FALL = 0.01  # a score that is at its best from the first evaluation on falls no further
 TRAINING_GAIN_MIN = 0.05  # the fraction by which the training loss must have fallen meanwhile
 
 
@@ -250,8 +250,8 @@ class ValidationResults:
         has_settled = is_near_loss and math.isclose(last_result, first_result, rel_tol=SETTLED_RISE)
         is_fraction = 0 < last_result <= 1 and last_result != first_result  # not a constant
         is_whole_series = self._is_final and len(later) >= RISING_EVALUATIONS
-        is_level = is_whole_series and lowest_result >= (1 - LEVEL_FALL) * first_result
-        if has_trained and (has_risen or (is_level and is_fraction)) and not has_settled:
+        is_plateau = is_whole_series and lowest_result >= (1 - PLATEAU_FALL) * first_result
+        if has_trained and (has_risen or (is_plateau and is_fraction)) and not has_settled:
             warn(
                 f"the result of `{name}` stays level or rises while the training loss falls. If it "
                 "is not a loss, pass greater_is_better=True to join, or the worst model counts as "

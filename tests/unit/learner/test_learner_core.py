@@ -10,7 +10,7 @@ from torch import nn
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import CheckpointJob, DeltaJob
-from decodiloco.learner.joining import load_moments
+from decodiloco.learner.joining import load_optimizer_state
 from decodiloco.protocol.commands import OpenRound
 from streams.event_parts import LeftOut
 from streams.events import (
@@ -298,7 +298,9 @@ def test_a_checkpoint_is_stored_and_restores_moments_and_random_states():
     twin = small_model(seed=8)
     optimizer = torch.optim.SGD(twin.parameters(), lr=0.1, momentum=0.9)
     assert (
-        load_moments(run.load("a", twin, optimizer), lambda job: job.run_on(run.store)).source
+        load_optimizer_state(
+            run.load("a", twin, optimizer), lambda job: job.run_on(run.store)
+        ).source
         == "own"
     )
     assert torch.equal(torch.rand(3), expected)

@@ -10,7 +10,7 @@ from decodiloco.errors import BlobMissing, StoreDenied
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
-from decodiloco.learner.joining import PASSED_OVER_MAX, load_moments
+from decodiloco.learner.joining import PASSED_OVER_MAX, load_optimizer_state
 from decodiloco.learner.machine.fold import begin
 from decodiloco.learner.machine.state import CheckpointRecord, LearnerState
 from decodiloco.store.formats.tensors import encode_raw
@@ -59,7 +59,7 @@ def take(
         run.store.put(key_of_checkpoint("trial", stored), encoded.parts)
         return replace(job, checkpoint=stored).run_on(run.store)
 
-    return load_moments(core, run_job), optimizer
+    return load_optimizer_state(core, run_job), optimizer
 
 
 def test_the_own_checkpoint_comes_first_then_the_newest_within_h_steps():
