@@ -173,7 +173,7 @@ class RampConfig(ConfigTable):
 
 
 class TrainingConfig(ConfigTable):
-    """The built-in trainer: data, optimizer, and a learning rate that follows the run's clock."""
+    """The built-in trainer: data, optimizer, and a learning rate set by the run's progress."""
 
     recipe: Literal["auto", "none"] = Field(
         "none",

@@ -72,7 +72,7 @@ from decodiloco.learner.machine.state import (
     Leave,
     LeaveReason,
     Leaving,
-    RunClock,
+    MergeProgress,
     StoreCheckpoint,
     SubmitDelta,
     UploadCheckpoint,
@@ -193,7 +193,7 @@ class LearnerCore:
             self.tensors.adopt(job.command.fragment, result.arrays, None, overwrite=True)
             self.fold(local.Downloaded(result.patch_bytes, result.version_bytes))
         versions = tuple(job.command.version for job in jobs)
-        self.fold(local.ModelLoaded(versions, nonce, _newest_clock(job.command for job in jobs)))
+        self.fold(local.ModelLoaded(versions, nonce, _newest_progress(job.command for job in jobs)))
 
     def read_residuals(
         self, stored: CheckpointRecord, arrays: RawArrays
@@ -293,8 +293,8 @@ class LearnerCore:
             self.adopt()
         return action
 
-    def pin_merged(self) -> tuple[RunClock, tuple[int, ...]]:
-        """Chooses a merge to evaluate, and returns its clock and its version of each fragment.
+    def pin_merged(self) -> tuple[MergeProgress, tuple[int, ...]]:
+        """Chooses a merge to evaluate, and returns its progress and each fragment's version.
 
         It is that of the anchors if they form one. Otherwise it is the newest, whose versions are
         fetched and pinned, so that no newer one replaces them.
@@ -310,7 +310,7 @@ class LearnerCore:
                 fetch_newest(index, fragment) for index, fragment in enumerate(state.fragments)
             )
             self.state = machine.fold(state, local.VersionsPinned(newest))
-        return _newest_clock(newest), tuple(fetch.version for fetch in newest)
+        return _newest_progress(newest), tuple(fetch.version for fetch in newest)
 
     def show_merged(self) -> None:
         """Writes the merge from `pin_merged` into the parameters. All its versions must be here."""
@@ -473,7 +473,8 @@ class LearnerCore:
                 if self._fetched[fetch.fragment][0] == fetch:
                     del self._fetched[fetch.fragment]
             self.state = machine.fold(
-                self.state, local.VersionsApplied(versions, command.refresh, _newest_clock(applied))
+                self.state,
+                local.VersionsApplied(versions, command.refresh, _newest_progress(applied)),
             )
 
     def _capture_checkpoint(self, is_last: bool = False) -> None:
@@ -489,7 +490,7 @@ class LearnerCore:
                 tensors=self.tensors,
                 learner=state.learner,
                 learner_step=state.learner_step,
-                step=state.step,
+                merges=state.step,
                 captured=captured,
                 residuals=dict(zip(positions, self._residuals.get(held), strict=True)),
             )
@@ -524,6 +525,6 @@ class LearnerCore:
                 self._residuals.retain(residuals.in_use(self.state))
 
 
-def _newest_clock(fetches: Iterable[FetchVersion]) -> RunClock:
-    """The run's clock at the newest of these versions."""
-    return reduce(RunClock.later, (fetch.clock for fetch in fetches), RunClock())
+def _newest_progress(fetches: Iterable[FetchVersion]) -> MergeProgress:
+    """The run's progress at the newest of these versions."""
+    return reduce(MergeProgress.later, (fetch.progress for fetch in fetches), MergeProgress())

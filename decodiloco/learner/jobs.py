@@ -112,7 +112,7 @@ class CheckpointJob(Value):
     tensors: LearnerTensors
     learner: str
     learner_step: int
-    step: int
+    merges: int  # of the run, so far
     captured: Handle[CapturedState]
     residuals: Mapping[int, EncodedResidual]
 
@@ -129,7 +129,7 @@ class CheckpointJob(Value):
             residuals_to_arrays(self.residuals),
         )
         record = CheckpointRecord(
-            self.learner, self.learner_step, self.step, first, tuple(self.residuals), tuple(parts)
+            self.learner, self.learner_step, self.merges, first, tuple(self.residuals), tuple(parts)
         )
         return WrittenCheckpoint(record, is_durable)
 

@@ -18,7 +18,7 @@ import msgspec
 from decodiloco.config.changes import Values
 from decodiloco.learner.machine.local_events import JournalExtended
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.membership import Ending, Membership, SessionView, StepReport
+from decodiloco.learner.membership import Ending, Membership, RunProgress, SessionView, StepReport
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.process.launch import Launch
@@ -36,7 +36,7 @@ class Entry(NamedTuple):
     step: int = 0  # of this incarnation; 0 is its join
     call: int = STEP_CALL
     # As in `SessionView`.
-    clock: tuple[int, int, bool] = (0, 0, False)
+    clock: tuple[int, int, bool] = (0, 0, False)  # `_offset` takes differences of plain tuples only
     changed: Values = ()
     leave_reason: LeaveReason | None = None
     end_tokens: int | None = None
@@ -64,7 +64,8 @@ class Entry(NamedTuple):
 
     def view_fields(self) -> dict[str, Any]:
         """The fields that `SessionView` has too, by name."""
-        return {name: getattr(self, name) for name in _VIEW_FIELDS}
+        fields = {name: getattr(self, name) for name in _VIEW_FIELDS}
+        return fields | {"clock": RunProgress(*self.clock)}
 
 
 _VIEW_FIELDS = Entry._fields[Entry._fields.index("clock") : Entry._fields.index("others")]
@@ -133,8 +134,10 @@ class JournaledMembership(Membership):
             return
         view = self._view = super().view
         unchanged = self._written._replace(step=step, call=call, shown_merge=None, adopted=())
+        fields = {name: getattr(view, name) for name in _VIEW_FIELDS}
+        fields["clock"] = tuple(view.clock)
         self._entry = self._entry._replace(
-            **{name: getattr(view, name) for name in _VIEW_FIELDS},
+            **fields,
             step=step,
             call=call,
             others=(self._heard.others.reported, self._heard.others.gains, self._heard.others.own),

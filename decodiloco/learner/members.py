@@ -20,7 +20,14 @@ from decodiloco.config.times import LEAVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.learner.disk import open_disk
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.membership import Ending, Member, Membership, SessionView, StepReport
+from decodiloco.learner.membership import (
+    Ending,
+    Member,
+    Membership,
+    RunProgress,
+    SessionView,
+    StepReport,
+)
 from decodiloco.learner.merged_model import Result
 from decodiloco.learner.ranks.sharding import gather_untrained, send_untrained
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
@@ -240,7 +247,8 @@ class PeerMember:
 
     def _follow_root(self) -> None:
         """Carries out rank 0's requests until it sends the new view; cleans up at the end."""
-        self.view = SessionView(*self._tensors.follow())
+        view = SessionView(*self._tensors.follow())
+        self.view = view._replace(clock=RunProgress(*view.clock))  # it comes as a plain tuple
         if self.view.has_ended:
             self._wire.finish()
             self._release_resources()

@@ -71,13 +71,21 @@ class StepReport(NamedTuple):
     steps_per_second: int = 0  # the most so far
 
 
+class RunProgress(NamedTuple):
+    """The values of `session.clock`."""
+
+    merges: int = 0
+    tokens: int = 0
+    is_closing: bool = False
+
+
 class SessionView(NamedTuple):
     """What a `Session` shows of itself. All ranks of a learner see the same."""
 
     incarnation: int
     slot: int  # numbers the learners from 0, in the order of their first joins
     cursor: bytes
-    clock: tuple[int, int, bool]  # merges, tokens, and whether the run is closing
+    clock: RunProgress
     leave_reason: LeaveReason | None
     is_finished: bool  # the model has the closed run's last versions
     has_ended: bool  # for any reason; `is_finished` only with the final model
@@ -214,12 +222,12 @@ class Membership:
             incarnation=state.incarnation,
             slot=_slot_of(state),
             cursor=state.cursor,
-            clock=(state.clock.step, state.clock.tokens, state.closing),
+            clock=RunProgress(state.clock.step, state.clock.tokens, state.closing),
             leave_reason=self._leave_reason,
             is_finished=self._finished,
             has_ended=self._ended,
             has_left=self._has_left,
-            changed=state.opening.changed + state.clock_values,
+            changed=state.opening.changed + state.changed_in_model,
             is_held=(self._idle or self._hold).is_active and not self._ended,
             run_tokens=self._run_tokens,
             progress=self._progress,

@@ -20,7 +20,7 @@ from decodiloco.config.times import REPORT_SECONDS_MAX, RESEND_SECONDS
 from decodiloco.fragments.part import read_local
 from decodiloco.learner.machine.commands import missing_pinned
 from decodiloco.learner.machine.local_events import VersionsPinned
-from decodiloco.learner.machine.state import RunClock
+from decodiloco.learner.machine.state import MergeProgress
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import LOSSLESS
@@ -55,16 +55,16 @@ class MergedView:
     def __init__(self, runtime: LearnerRuntime) -> None:
         self._runtime = runtime
         self._core = runtime.core
-        # The clock and versions of the merge that is shown.
-        self._shown: tuple[RunClock, tuple[int, ...]] | None = None
+        # The progress and versions of the merge that is shown.
+        self._shown: tuple[MergeProgress, tuple[int, ...]] | None = None
         self.has_stopped_early = False  # then the script has evaluated all that it wants to
         self._messages = 0  # the sequence number of the last one
         elements = sum(tensor.numel() for tensor in self._core.tensors.statistics(True).values())
         # The time limit of one message or transfer.
         self._seconds_max = REPORT_SECONDS_MAX + elements // SLOW_ELEMENTS_PER_SECOND
-        self._reported_step = -1  # the last merge whose loss was reported
-        self._named_steps: dict[str, int] = {}  # the same for each other result, by name
-        self._statistics_step = -1  # the last merge whose running statistics were sent
+        self._reported_merge = -1  # the last merge whose loss was reported
+        self._named_merges: dict[str, int] = {}  # the same for each other result, by name
+        self._statistics_merge = -1  # the last merge whose running statistics were sent
         # The learner's step, and the newest merge, at its last evaluation or its join.
         self._evaluated_step = self._core.state.learner_step
         self._evaluated_merge = self._core.state.clock.step
@@ -93,7 +93,7 @@ class MergedView:
         core.fold(VersionsPinned(()))
         self._runtime.notify()
 
-    def _is_recent(self, merge: RunClock) -> bool:
+    def _is_recent(self, merge: MergeProgress) -> bool:
         """Whether this merge is new enough to be evaluated. Counts the evaluation if it is not.
 
         Measuring one merge twice would look like a plateau to early stopping or a scheduler. So
@@ -149,12 +149,12 @@ class MergedView:
         """Reports a result of the merge that is shown, with its running statistics."""
         if self._shown is None:
             return
-        clock, versions = self._shown
-        self._keep_statistics(clock.step)
+        merge, versions = self._shown
+        self._keep_statistics(merge.step)
         if not result.decides:
-            self._send_metric(clock, result)
-        elif clock.step > self._reported_step:
-            self._send_loss(clock, versions, result)
+            self._send_metric(merge, result)
+        elif merge.step > self._reported_merge:
+            self._send_loss(merge, versions, result)
 
     def hide(self) -> None:
         """Gives the model its own parameters back."""
@@ -167,7 +167,7 @@ class MergedView:
             if not self._core.state.closing:
                 self._keep_statistics(shown[0].step)
             self._core.tensors.show_own()
-            if shown[0].step == self._reported_step:
+            if shown[0].step == self._reported_merge:
                 self._core.apply_after_pause()
                 self._runtime.notify()
 
@@ -175,19 +175,19 @@ class MergedView:
         """Reports a result of the final model."""
         closed = self._core.state.closed
         assert closed is not None
-        clock = RunClock(closed.step, closed.tokens)
+        merge = MergeProgress(closed.step, closed.tokens)
         if result.decides:
-            self._send_loss(clock, closed.versions, result)
+            self._send_loss(merge, closed.versions, result)
         else:
-            self._send_metric(clock, result)
+            self._send_metric(merge, result)
 
     def warn_if_final_is_unevaluated(self) -> None:
         """Warns if the script's last evaluation was of an older merge."""
         closed = self._core.state.closed
         assert closed is not None
-        if 0 <= self._reported_step < closed.step and not self.has_stopped_early:
+        if 0 <= self._reported_merge < closed.step and not self.has_stopped_early:
             self._runtime.log.warning(
-                f"the script last evaluated merge {self._reported_step}, not the final model of "
+                f"the script last evaluated merge {self._reported_merge}, not the final model of "
                 f"merge {closed.step}; evaluate, and save, once more after the loop"
             )
 
@@ -238,11 +238,11 @@ class MergedView:
         if self._sending is not None:
             self._runtime.host.wait(self._sending, seconds)
 
-    def _send_loss(self, clock: RunClock, versions: tuple[int, ...], result: Result) -> None:
+    def _send_loss(self, merge: MergeProgress, versions: tuple[int, ...], result: Result) -> None:
         """Sends a merge's validation loss in the background, or logs why it is not recorded."""
-        self._reported_step = clock.step
+        self._reported_merge = merge.step
         loss = result.value
-        what = f"the validation loss of merge {clock.step}"
+        what = f"the validation loss of merge {merge.step}"
         if self._core.run.model.files:
             self._runtime.log.info(f"{what} is not recorded: the run has its own validation data")
         elif not math.isfinite(loss):
@@ -251,9 +251,9 @@ class MergedView:
             is_named = rules_of(self._core.state.rules).names_results
             message = EvaluationReported(
                 **self._next_message_id(),
-                step=clock.step,
+                step=merge.step,
                 versions=versions,
-                tokens=clock.tokens,
+                tokens=merge.tokens,
                 loss=loss,
                 dataset_digest=SCRIPT_DATASET,
                 name=result.name if is_named else "",
@@ -262,20 +262,20 @@ class MergedView:
             )
             self._send(f"reporting {what}", message)
 
-    def _send_metric(self, clock: RunClock, result: Result) -> None:
+    def _send_metric(self, merge: MergeProgress, result: Result) -> None:
         """Sends a result that does not decide, once for each merge, if the run records such."""
-        is_new = clock.step > self._named_steps.get(result.name, -1)
+        is_new = merge.step > self._named_merges.get(result.name, -1)
         if not (is_new and rules_of(self._core.state.rules).names_results):
             return
-        self._named_steps[result.name] = clock.step
-        what = f"`{result.name}` of merge {clock.step}"
+        self._named_merges[result.name] = merge.step
+        what = f"`{result.name}` of merge {merge.step}"
         if not math.isfinite(result.value):
             self._runtime.log.warning(f"{what} is {result.value}, and is not recorded")
             return
         message = MetricReported(
             **self._next_message_id(),
-            step=clock.step,
-            tokens=clock.tokens,
+            step=merge.step,
+            tokens=merge.tokens,
             name=result.name,
             value=result.value,
             global_step=result.global_step,
@@ -287,13 +287,13 @@ class MergedView:
         send = partial(self._runtime.inbox.send, message)
         self._sending = self._runtime.submit(self._call_or_warn(what, send))
 
-    def _keep_statistics(self, step: int) -> None:
+    def _keep_statistics(self, merge: int) -> None:
         """Uploads the running statistics of the merge that is shown, once."""
-        if step > self._statistics_step:
-            self._statistics_step = step
-            self._send_statistics(step)
+        if merge > self._statistics_merge:
+            self._statistics_merge = merge
+            self._send_statistics(merge)
 
-    def _send_statistics(self, step: int) -> bool:
+    def _send_statistics(self, merge: int) -> bool:
         """Uploads the running statistics in the background; returns whether there are any."""
         tensors = self._core.tensors
         runtime = self._runtime
@@ -304,7 +304,7 @@ class MergedView:
         if not (arrays and rules_of(self._core.state.rules).keeps_buffers):
             return False
         blob = encode_tensors(arrays, LOSSLESS)
-        message = BuffersStored(**self._next_message_id(), step=step, manifest=blob.manifest)
+        message = BuffersStored(**self._next_message_id(), step=merge, manifest=blob.manifest)
 
         async def send() -> None:
             key = key_of_buffers(self._core.run.name, message)

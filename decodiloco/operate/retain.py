@@ -339,8 +339,8 @@ def _deletable(run: StoredRun, keep_merges: int) -> list[StoredBlob]:
     state = run.state
     retention = wanted_retention(state)
     fragments = len(state.fragments)
-    step = state.step + keep_merges  # when that horizon would be raised
-    kept = plan_horizon(run.inventory, state.position, state.offers, retention, fragments, step)
+    merge = state.step + keep_merges  # when that horizon would be raised
+    kept = plan_horizon(run.inventory, state.position, state.offers, retention, fragments, merge)
     blobs = run.inventory.blobs_outside(kept)
     if not state.config.retention.history_mb:
         return blobs
@@ -357,10 +357,10 @@ def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> 
         raise UsageError(f"merge {min(both)} is given for both --pin and --unpin")
     if unknown := set(unpin) - before:
         raise UsageError(f"merge {min(unknown)} is not pinned; pins: {_format_pins(before)}")
-    for step in pin:
-        is_still_to_come = step > state.step and state.closed is None
-        if not run.inventory.states.has(step) and not is_still_to_come:
-            raise _not_kept(run, step)
+    for merge in pin:
+        is_still_to_come = merge > state.step and state.closed is None
+        if not run.inventory.states.has(merge) and not is_still_to_come:
+            raise _not_kept(run, merge)
     after = sorted(before.union(pin).difference(unpin))
     if pin and not rules_of(state.rules).can_be_steered:
         raise UsageError(
@@ -386,8 +386,8 @@ async def _change_pins(
     run = await _read_run(connection)
     # A horizon may have been recorded between the check and the pin.
     states = run.inventory.states
-    if gone := [step for step in pin if step <= run.state.step and not states.has(step)]:
-        pins = [step for step in run.state.config.retention.pins if step not in gone]
+    if gone := [merge for merge in pin if merge <= run.state.step and not states.has(merge)]:
+        pins = [merge for merge in run.state.config.retention.pins if merge not in gone]
         await change_settings(address, [f"{PINS}={pins}"], "the pinned state is deleted")
         raise _not_kept(run, gone[0])
     return run, f"pins recorded on the tape at position {report.position}"
@@ -404,9 +404,9 @@ def _refuse_pins_while_ending(run: StoredRun, pins: Collection[int]) -> None:
         )
 
 
-def _not_kept(run: StoredRun, step: int) -> UsageError:
+def _not_kept(run: StoredRun, merge: int) -> UsageError:
     return UsageError(
-        f"run {run.state.run} does not have the state at merge {step}, so it cannot be pinned. "
+        f"run {run.state.run} does not have the state at merge {merge}, so it cannot be pinned. "
         f"Kept states: {run.inventory.states.describe()}"
     )
 

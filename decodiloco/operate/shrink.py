@@ -126,11 +126,11 @@ class Shrinking:
         state = self._writer.state
         inventory = await self.inventory()
         best = inventory.best().kept
-        steps = [state.step]
+        merges = [state.step]
         if best:
-            steps.append(best.step)
-        steps += state.config.retention.pins
-        return [step for step in dict.fromkeys(steps) if inventory.states.has(step)]
+            merges.append(best.step)
+        merges += state.config.retention.pins
+        return [merge for merge in dict.fromkeys(merges) if inventory.states.has(merge)]
 
     async def _kept_at_end(self, retention: RetentionConfig) -> tuple[int, ...]:
         """The positions of the events whose blobs stay when the horizon is at the tape's end."""
@@ -139,22 +139,22 @@ class Shrinking:
         fragments = len(state.fragments)
         return plan_horizon(inventory, state.position, (), retention, fragments, state.step)
 
-    async def _read_back(self, steps: list[int], kept: tuple[int, ...]) -> None:
+    async def _read_back(self, merges: list[int], kept: tuple[int, ...]) -> None:
         """Checks these states in full before the tape gives up any other."""
         state = self._writer.state
         inventory = await self.inventory()
         # An interrupted sweep may have left some of what it released.
         keys = [*inventory.released().keys, *inventory.release_by(state.position, kept).keys]
-        for step in steps:
-            release = Release(keys, merges_of_state(inventory, step))
+        for merge in merges:
+            release = Release(keys, merges_of_state(inventory, merge))
             deletion = await self._jobs.deletion_of(state, release)
             try:
                 await self._jobs.deleter.secure(state, deletion, may_lose_older=False)
             except (BlobMissing, BlobCorrupt) as error:
-                is_pinned = step in state.config.retention.pins
-                other_way = f"--unpin {step}" if is_pinned else "export the models that you need"
+                is_pinned = merge in state.config.retention.pins
+                other_way = f"--unpin {merge}" if is_pinned else "export the models that you need"
                 raise BlobMissing(
-                    f"nothing was deleted, since the state at merge {step} is damaged: {error}. "
+                    f"nothing was deleted, since the state at merge {merge} is damaged: {error}. "
                     f"Copy the blob back, or {other_way}"
                 ) from None
 

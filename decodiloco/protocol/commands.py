@@ -118,13 +118,13 @@ class ChangeSettings(_Due):
 
 
 class StoreSnapshot(_Due):
-    """Store a snapshot of the state; the last one was recorded at `last_step`."""
+    """Store a snapshot of the state; the last one was recorded at `last_merge`."""
 
-    last_step: int
+    last_merge: int
 
     @property
     def key(self) -> str:
-        return f"snapshot after that of merge {self.last_step}"
+        return f"snapshot after that of merge {self.last_merge}"
 
 
 class RaiseHorizon(_Due):
@@ -159,13 +159,13 @@ class BeginClosing(_Due):
 
 
 class CloseRun(_Due):
-    """Close the run with the versions of this step."""
+    """Close the run with the versions of this merge."""
 
-    step: int
+    merge: int
 
     @property
     def key(self) -> str:
-        return f"close run at merge {self.step}, as of {self.since}"
+        return f"close run at merge {self.merge}, as of {self.since}"
 
 
 Command = (

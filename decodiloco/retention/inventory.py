@@ -37,7 +37,7 @@ class Merge(NamedTuple):
     """A merge whose blobs are not released."""
 
     position: int
-    step: int
+    step: int  # the number of the merge
     fragment: int
     version: int
     version_bytes: int  # what its version takes if it is stored whole

@@ -237,11 +237,11 @@ def _may_carry_kept_state(state: RunState, replaced: VersionStored, newest: Vers
     the whole tape before it stores a version.
     """
     retention = state.retention
-    steps = [*state.config.retention.pins]
+    merges = [*state.config.retention.pins]
     if retention.horizon is not None:
-        steps.append(retention.horizon.first_merge)
+        merges.append(retention.horizon.first_merge)
     if retention.best is not None:
-        steps.append(retention.best[0])
+        merges.append(retention.best[0])
     # Fragments take turns, so at any merge their versions are within two of the number of cycles.
-    cycles = (step // len(state.fragments) for step in steps)
+    cycles = (merge // len(state.fragments) for merge in merges)
     return any(replaced.version - 2 <= cycle < newest.version + 2 for cycle in cycles)

@@ -39,27 +39,27 @@ def plan_horizon(
     pending_deltas: Collection[int],
     retention: RetentionConfig,
     fragments: int,
-    step: int,
+    now: int,
 ) -> tuple[int, ...]:
-    """The sorted positions that a horizon keeps if it is raised when the run is at merge `step`.
+    """The sorted positions that a horizon keeps if it is raised when the run is at merge `now`.
 
     `pending_deltas` are the positions of those that were undecided at the horizon. Only what is in
     use and the pins can make the result longer than KEPT_MAX.
     """
     past = _Past(inventory, horizon)
-    pinned = [older for older in past.older_steps if older in retention.pins]
+    pinned = [older for older in past.older_merges if older in retention.pins]
     kept = positions_in_use(inventory, horizon, pending_deltas) | past.merges_of(pinned)
     # A fork's learner may store the initial statistics again, under the same key.
-    _add_as_room_allows(kept, past.statistics_of([past.last_step, inventory.first_step, *pinned]))
+    _add_as_room_allows(kept, past.statistics_of([past.last_merge, inventory.first_step, *pinned]))
 
     state_bytes = whole_state_bytes(inventory)
     room_bytes = older_states_bytes_max(retention, state_bytes)
     count = min(room_bytes // max(1, state_bytes), (KEPT_MAX - len(kept)) // fragments)
-    chosen = past.best_and_series(max(0, count), pinned, fragments, step)
+    chosen = past.best_and_series(max(0, count), pinned, fragments, now)
     if retention.states_mb is not None:  # a state that is rebuilt takes more than a stored one
         bytes_max = inventory.bytes_to_keep(kept) + room_bytes
         while inventory.bytes_to_keep(kept | past.merges_of(chosen)) > bytes_max:
-            chosen = past.best_and_series(len(chosen) - 1, pinned, fragments, step)
+            chosen = past.best_and_series(len(chosen) - 1, pinned, fragments, now)
     kept |= past.merges_of(chosen)
     _add_as_room_allows(kept, past.statistics_of(chosen))
     return tuple(sorted(kept))
@@ -79,9 +79,9 @@ def positions_in_use(
     return {position for position in in_use if position <= horizon}
 
 
-def merges_of_state(inventory: Inventory, step: int) -> list[int]:
+def merges_of_state(inventory: Inventory, number: int) -> list[int]:
     """The positions of the merges that make up a kept state."""
-    return sorted(_Past(inventory, inventory.position).merges_of([step]))
+    return sorted(_Past(inventory, inventory.position).merges_of([number]))
 
 
 def whole_state_bytes(inventory: Inventory) -> int:
@@ -100,14 +100,16 @@ def older_states_bytes_max(retention: RetentionConfig, state_bytes: int) -> int:
 class _Past:
     """The merges and running statistics up to a horizon.
 
-    `last_step` is the merge at the horizon. `older_steps` are the kept states between the initial
+    `last_merge` is the merge at the horizon. `older_merges` are the kept states between the initial
     one and that, both of which stay anyway.
     """
 
     def __init__(self, inventory: Inventory, horizon: int) -> None:
         merges = [merge for merge in inventory.merges.values() if merge.position <= horizon]
-        self.last_step = merges[-1].step if merges else inventory.first_step
-        self.older_steps = [merge.step for merge in merges[:-1] if inventory.states.has(merge.step)]
+        self.last_merge = merges[-1].step if merges else inventory.first_step
+        self.older_merges = [
+            merge.step for merge in merges[:-1] if inventory.states.has(merge.step)
+        ]
         self._inventory = inventory
         self._horizon = horizon
         self._fragments = _by_fragment(merges)
@@ -118,52 +120,52 @@ class _Past:
     ) -> list[int]:
         """At most `count` of the older states without a pin: the best, then ends of cycles."""
         best = self._inventory.best().kept
-        steps = [step for step in self.older_steps if step not in pinned]
-        chosen = [step for step in steps if best and step == best.step][:count]
-        cycles = [step for step in steps if step % fragments == 0 and step not in chosen]
-        series = [self._inventory.first_step, *cycles, self.last_step]
+        numbers = [number for number in self.older_merges if number not in pinned]
+        chosen = [number for number in numbers if best and number == best.step][:count]
+        cycles = [number for number in numbers if number % fragments == 0 and number not in chosen]
+        series = [self._inventory.first_step, *cycles, self.last_merge]
         return chosen + thinned(series, count - len(chosen), now)
 
-    def merges_of(self, steps: Iterable[int]) -> set[int]:
-        """The positions of the merges that make up these states."""
+    def merges_of(self, numbers: Iterable[int]) -> set[int]:
+        """The positions of the merges that make up the states at these merge numbers."""
         merged_at = set()
-        for step in steps:
+        for number in numbers:
             for merges in self._fragments:
-                count = bisect_right(merges, step, key=attrgetter("step"))
+                count = bisect_right(merges, number, key=attrgetter("step"))
                 if count:  # otherwise the state has the fragment's initial version
                     merged_at.add(merges[count - 1].position)
         return merged_at
 
-    def statistics_of(self, steps: Iterable[int]) -> list[int]:
+    def statistics_of(self, numbers: Iterable[int]) -> list[int]:
         """The positions of the running statistics that an export or a fork of these states takes.
 
         An export takes the nearest, and a fork the newest that were recorded by then.
         """
         stored = {at: event.step for at, event in self._inventory.states.statistics.items()}
         positions = []
-        for step in steps:
-            merged_at = self._merged_at.get(step, 0)
-            distance = min((abs(other - step) for other in stored.values()), default=0)
-            earlier = max((other for other in stored.values() if other <= step), default=None)
+        for number in numbers:
+            merged_at = self._merged_at.get(number, 0)
+            distance = min((abs(other - number) for other in stored.values()), default=0)
+            earlier = max((other for other in stored.values() if other <= number), default=None)
             recorded = max((other for at, other in stored.items() if at < merged_at), default=None)
-            wanted = (step - distance, step + distance, earlier, recorded)
+            wanted = (number - distance, number + distance, earlier, recorded)
             positions += [at for at, other in stored.items() if other in wanted]
         return [position for position in positions if position <= self._horizon]
 
 
-def thinned(steps: Sequence[int], count: int, now: int) -> list[int]:
-    """At most `count` of the ascending `steps` between the first and the last.
+def thinned(numbers: Sequence[int], count: int, now: int) -> list[int]:
+    """At most `count` of the ascending merge `numbers` between the first and the last.
 
-    Drops the step whose neighbours have the smallest ratio of ages, so the ages of the rest are
-    roughly geometric. That ratio only falls as the run goes on: no gap needs a dropped step later.
+    Drops the merge whose neighbours have the smallest ratio of ages, so the ages of the rest are
+    roughly geometric. That ratio only falls as the run goes on: no gap needs a dropped one later.
     """
 
     def ratio_around(index: int) -> float:
         return (now + 1 - series[index - 1]) / (now + 1 - series[index + 1])
 
-    series = [steps[0], steps[-1]]
-    for step in steps[1:-1]:
-        series.insert(-1, step)
+    series = [numbers[0], numbers[-1]]
+    for number in numbers[1:-1]:
+        series.insert(-1, number)
         if len(series) - 2 > count:
             del series[min(range(1, len(series) - 1), key=ratio_around)]
     return series[1:-1]

@@ -54,9 +54,9 @@ class KeptStates:
         elif type(event) is HorizonRaised:
             self._release(event.position, frozenset(event.kept))
 
-    def has(self, step: int) -> bool:
+    def has(self, merge: int) -> bool:
         """Whether this merge has happened and its state is kept."""
-        index = step - self._first_step
+        index = merge - self._first_step
         return 0 <= index < len(self._is_whole) and bool(self._is_whole[index])
 
     def ranges(self) -> list[tuple[int, int]]:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from decodiloco.config import RunConfig
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.membership import SessionView
+from decodiloco.learner.membership import RunProgress, SessionView
 from decodiloco.process.launch import Launch
 from decodiloco.session.machine.length import ScriptLength
 from streams.errors import UsageError
@@ -53,7 +53,7 @@ class AloneMember:
             incarnation=0,
             slot=0,
             cursor=b"",
-            clock=(0, 0, False),
+            clock=RunProgress(),
             leave_reason=None,
             is_finished=False,
             has_ended=False,
@@ -66,7 +66,7 @@ class AloneMember:
         Only a leave ends the session, so a script may train beyond the length that it stated.
         """
         progress = min(1.0, progress)
-        clock = 0, round(progress * self._tokens), progress == 1
+        clock = RunProgress(tokens=round(progress * self._tokens), is_closing=progress == 1)
         self.view = self.view._replace(progress=progress, clock=clock, is_finished=progress == 1)
 
     def note_leave(self, reason: LeaveReason | None) -> None:

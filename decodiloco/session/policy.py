@@ -167,7 +167,6 @@ class SharedLength(OwnLength):
         progress = view.progress or 0.0
         if view.progress is None and self.length.tokens:  # a run without an end
             progress = min(1.0, view.run_tokens / self.length.tokens)
-        *_, is_closing = view.clock
         return events.RunView(
             learners=view.learners,
             stripe=view.stripe or (0.0, 1 / view.learners),  # a run of release 0.4 has none
@@ -179,7 +178,7 @@ class SharedLength(OwnLength):
             inner_steps=view.inner_steps,
             steps_per_second=view.steps_per_second,
             reports=self.steps,
-            is_closing=is_closing,
+            is_closing=view.clock.is_closing,
             is_finished=view.is_finished,
         )
 
@@ -299,8 +298,8 @@ class SharedLength(OwnLength):
             randomness.seed_apart(self._seed_offset(), self._device)
 
     def _seed_offset(self) -> int:
-        merges, *_ = self.member.view.clock
-        return randomness.offset_of(self.member.view.incarnation, merges)
+        view = self.member.view
+        return randomness.offset_of(view.incarnation, view.clock.merges)
 
     def _origin(self) -> events.Origin:
         view = self.member.view

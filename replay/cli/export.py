@@ -173,8 +173,8 @@ def fork(
 ) -> None:
     """Begin a new run from a kept state of a live or finished one: to extend it or roll it back.
 
-    It takes over parameters, outer momentum, the run's clock, and each learner's place in the data
-    and optimizer state. The parent does not change.
+    It takes over parameters, outer momentum, the run's progress, and each learner's place in the
+    data and optimizer state. The parent does not change.
     """
     from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
     from decodiloco.operate.fork_point import NEWEST

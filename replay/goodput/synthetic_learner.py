@@ -41,7 +41,7 @@ from decodiloco.learner.machine.state import (
     LearnerState,
     Leave,
     Leaving,
-    RunClock,
+    MergeProgress,
     StoreCheckpoint,
     SubmitDelta,
     UploadCheckpoint,
@@ -81,7 +81,7 @@ class SyntheticLearner:
         self._stepped_at = self._scheduler.now
         self._resume_check_at = -math.inf
         self._on_disk: list[int] = []  # the version of each fragment, from which patches start
-        self._clocks: dict[int, RunClock] = {}  # of the last fetch of each fragment
+        self._fetched_progress: dict[int, MergeProgress] = {}  # of the last fetch of each fragment
         self._up = TransferQueue([(line.begins_seconds, line.up) for line in plan.lines])
         self._down = TransferQueue([(line.begins_seconds, line.down) for line in plan.lines])
 
@@ -166,9 +166,9 @@ class SyntheticLearner:
                     copied = tuple(filter(self._attends, command.fragments))
                     self._apply_local(FragmentsCopied(copied))
                 case ApplyVersions():
-                    clocks = (self._clocks[fragment] for fragment, _ in command.versions)
-                    clock = reduce(RunClock.later, clocks, self.state.clock)
-                    self._apply_local(VersionsApplied(command.versions, command.refresh, clock))
+                    fetched = (self._fetched_progress[fragment] for fragment, _ in command.versions)
+                    progress = reduce(MergeProgress.later, fetched, self.state.clock)
+                    self._apply_local(VersionsApplied(command.versions, command.refresh, progress))
                 case StoreCheckpoint():
                     self._checkpoint(command)
                 case Leave():
@@ -260,7 +260,7 @@ class SyntheticLearner:
     def _fetch(self, command: FetchVersion) -> None:
         """Starts a download: of the patches since the version on disk if possible, else whole."""
         self._apply_local(FetchStarted(command.fragment, command.version))
-        self._clocks[command.fragment] = command.clock
+        self._fetched_progress[command.fragment] = command.progress
         behind = command.version - self._on_disk[command.fragment]
         self._on_disk[command.fragment] = command.version
         patch_bytes = 0

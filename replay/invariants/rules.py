@@ -77,20 +77,20 @@ def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> 
     return ""
 
 
-def version_fault(event: FragmentMerged, version: int, step: int) -> str:
-    """A merge increments its fragment's `version` and the run's `step` by one."""
-    if (event.version, event.step) == (version + 1, step + 1):
+def version_fault(event: FragmentMerged, version: int, merges: int) -> str:
+    """A merge increments its fragment's `version` and the run's `merges` by one."""
+    if (event.version, event.step) == (version + 1, merges + 1):
         return ""
     return (
         f"creates version {event.version} at merge {event.step}; expected version {version + 1} at "
-        f"merge {step + 1}"
+        f"merge {merges + 1}"
     )
 
 
-def close_fault(event: RunClosed, step: int, versions: Sequence[int], tokens: int) -> str:
-    """A run closes at its current step, versions and token count."""
+def close_fault(event: RunClosed, merges: int, versions: Sequence[int], tokens: int) -> str:
+    """A run closes at its current merge, versions and token count."""
     recorded = event.step, event.versions, event.tokens
-    expected = step, tuple(versions), tokens
+    expected = merges, tuple(versions), tokens
     if recorded == expected:
         return ""
     return f"closed at (step, versions, tokens) {recorded}; expected {expected}"

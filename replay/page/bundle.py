@@ -77,8 +77,8 @@ async def make_bundle(
     while True:
         positions = sorted({*fixed, *_spread(merges, count), *_spread(marks, count)})
         kept = [moments[position] for position in positions]
-        steps = (moment["step"] for moment in kept)
-        kept_rounds = {step: rounds[step] for step in steps if step in rounds}
+        numbers = (moment["step"] for moment in kept)
+        kept_rounds = {merge: rounds[merge] for merge in numbers if merge in rounds}
         first_shown = wanted[0] if wanted else None
         text = _pack({**data, "moments": kept, "rounds": kept_rounds, "at": first_shown})
         if len(text) <= BUNDLE_BYTES or count == STOPS_MIN:
@@ -89,17 +89,17 @@ async def make_bundle(
 async def _read_stops(
     run: IndexedRun, positions: Sequence[int], report_progress: ReportProgress
 ) -> tuple[dict[int, Plain], dict[int, Plain], str]:
-    """Moments by position, their newest rounds by step, and the first failure of the store."""
+    """Moments by position, their newest rounds by merge, and the first failure of the store."""
     moments: dict[int, Plain] = {}
     rounds: dict[int, Plain] = {}
     failures: list[str] = []
     for done, position in enumerate(positions, 1):
         moments[position] = await run.moment(position)
-        step = moments[position]["step"]
-        if step > run.history.view.state.opening.step and step not in rounds:
-            rounds[step] = await run.round(step, with_norms=len(failures) < STORE_FAILURES_MAX)
-            if rounds[step]["note"] not in ("", NO_REPORT):
-                failures.append(rounds[step]["note"])
+        merge = moments[position]["step"]
+        if merge > run.history.view.state.opening.step and merge not in rounds:
+            rounds[merge] = await run.round(merge, with_norms=len(failures) < STORE_FAILURES_MAX)
+            if rounds[merge]["note"] not in ("", NO_REPORT):
+                failures.append(rounds[merge]["note"])
         report_progress(done, len(positions))
     return moments, rounds, failures[0] if failures else ""
 

@@ -81,18 +81,18 @@ class IndexedRun:
         self._last_view = view
         return plain_moment(view, recorded_status(view))
 
-    def round_positions(self, step: int) -> tuple[int, int]:
-        """The first event and the merge of the round that made this step. Raises NotReached."""
+    def round_positions(self, merge: int) -> tuple[int, int]:
+        """Where this merge's round began, and where it was merged. Raises NotReached."""
         rounds = self.history.index.rounds
         before = self.history.view.state.opening.step
-        if before and step <= before:
-            raise NotReached(f"merge {step} is not on this tape, which forks at merge {before}")
-        _check_reached("merge", step, before + len(rounds))
-        return rounds[step - before - 1]
+        if before and merge <= before:
+            raise NotReached(f"merge {merge} is not on this tape, which forks at merge {before}")
+        _check_reached("merge", merge, before + len(rounds))
+        return rounds[merge - before - 1]
 
-    async def round(self, step: int, with_norms: bool = True) -> Plain:
-        """The round that made this step. If the store fails, it has a note instead of norms."""
-        first, last = self.round_positions(step)
+    async def round(self, number: int, with_norms: bool = True) -> Plain:
+        """The round of the merge of this number. If the store fails, a note replaces its norms."""
+        first, last = self.round_positions(number)
         fold = RoundFold()
         async for batch in self._batches(first - 1, last):
             for envelope in batch:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from decodiloco.config.changes import Changes
-from decodiloco.learner.machine.state import RUN_START, RunClock
+from decodiloco.learner.machine.state import RUN_START, MergeProgress
 from streams.events import (
     CheckpointStored,
     DeltaOffered,
@@ -144,7 +144,7 @@ class BatchSizes:
 class TrainingHistory:
     """All incarnations, keyed by the position of their `LearnerJoined`, and the merges.
 
-    `clocks` has, for each version, its merge step and the token count when its round opened.
+    `progress` has, for each version, its merge step and the token count when its round opened.
     `merged_at` maps the position of an offer to that of its merge. The `*_uses` fields are
     reference counts: loads of a version, incarnations that start from a checkpoint, and deltas and
     checkpoints that contain an offer's residual.
@@ -152,7 +152,7 @@ class TrainingHistory:
 
     incarnations: dict[int, IncarnationHistory] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointStored] = field(default_factory=dict)  # by position
-    clocks: dict[Version, RunClock] = field(default_factory=dict)
+    progress: dict[Version, MergeProgress] = field(default_factory=dict)
     merged_at: dict[int, int] = field(default_factory=dict)
     version_uses: Counter[Version] = field(default_factory=Counter)
     checkpoint_uses: Counter[int] = field(default_factory=Counter)
@@ -160,8 +160,8 @@ class TrainingHistory:
     is_synthetic: bool = False
     rules: int = 1
     changes: Changes = ()
-    first_clock: RunClock = RUN_START
+    first_progress: MergeProgress = RUN_START
 
-    def clock(self, fragment: int, version: int) -> RunClock:
-        """The run's clock at a version."""
-        return self.clocks.get((fragment, version), self.first_clock)
+    def progress_at(self, fragment: int, version: int) -> MergeProgress:
+        """The run's progress at a version."""
+        return self.progress.get((fragment, version), self.first_progress)

@@ -13,7 +13,7 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_change
 from decodiloco.learner.machine.outbox import ADOPTIONS_MAX, split_journal_piece
 from decodiloco.learner.machine.rounds import needs_healing
-from decodiloco.learner.machine.state import RunClock
+from decodiloco.learner.machine.state import MergeProgress
 from decodiloco.merge.gates import NOT_FINITE
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
@@ -109,7 +109,7 @@ class _HistoryReader:
     def __init__(self, opening: Opening) -> None:
         self._run: RunConfig = opening.run
         self._fragments = opening.layout.fragments
-        self._history = TrainingHistory(first_clock=RunClock(opening.step, opening.tokens))
+        self._history = TrainingHistory(first_progress=MergeProgress(opening.step, opening.tokens))
         self._events: dict[int, _IncarnationEvents] = {}
         self._tokens: dict[int, int] = {}  # by round, the run's when it opened
         self._versions: dict[int, int] = {}  # offer position -> the version it was merged into
@@ -248,8 +248,8 @@ class _HistoryReader:
     def _merged(self, position: int, event: FragmentMerged) -> None:
         """Notes how far the run was at a new version, and which deltas that contains."""
         history = self._history
-        clock = RunClock(event.step, self._tokens.get(event.round, 0), event.round)
-        history.clocks[event.fragment, event.version] = clock
+        progress = MergeProgress(event.step, self._tokens.get(event.round, 0), event.round)
+        history.progress[event.fragment, event.version] = progress
         for offer in event.contributions:
             history.merged_at[offer] = position
             self._versions[offer] = event.version

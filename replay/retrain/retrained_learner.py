@@ -18,7 +18,7 @@ from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
 from decodiloco.learner.machine.residuals import residuals_to_arrays
-from decodiloco.learner.machine.state import RunClock
+from decodiloco.learner.machine.state import MergeProgress
 from decodiloco.learner.tensors.anchors import Anchors, Arrays
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
@@ -108,10 +108,10 @@ class RetrainedLearner:
         self._batch_sizes = BatchSizes(
             incarnation.tokens_by_step, run.model.context, run.training.batch_sequences
         )
-        self._clock = RunClock()
+        self._progress = MergeProgress()
         for fragment, version in enumerate(joined.versions):
             self._anchors.load(self._live[fragment], fragment, self._version(fragment, version))
-            self._clock = self._clock.later(context.history.clock(fragment, version))
+            self._progress = self._progress.later(context.history.progress_at(fragment, version))
         if moments is not None:
             self.load_moments(moments)
 
@@ -187,7 +187,7 @@ class RetrainedLearner:
                 self._anchors.load(live, fragment, merged)
             else:
                 self._anchors.adopt(live, fragment, merged, adoption.merged_step)
-            self._clock = self._clock.later(context.history.clock(fragment, version))
+            self._progress = self._progress.later(context.history.progress_at(fragment, version))
         self.adoptions += len(boundary.adoptions)
         if boundary.is_reset:
             self._inner.reset()
@@ -198,8 +198,8 @@ class RetrainedLearner:
 
     def _train(self) -> None:
         context = self._context
-        run = settings_at(context.opening.run, context.history.changes, self._clock.round)
-        rate = learning_rate(run, self._clock.step, self._clock.tokens)
+        run = settings_at(context.opening.run, context.history.changes, self._progress.round)
+        rate = learning_rate(run, self._progress.step, self._progress.tokens)
         self._loop.step(self._sequences(self.step + 1), rate)
         self.step += 1
 

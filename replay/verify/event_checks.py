@@ -42,14 +42,14 @@ class EventChecker:
     """Checks every event of a tape in order; raises Differs at the first that breaks a rule.
 
     `self_test` is the known answer of the merge arithmetic on this machine. Evaluations are checked
-    for steps from `_first_step` on, at which the fragments had `_versions`.
+    for merges from `_first_merge` on, at which the fragments had `_versions`.
     """
 
     self_test: bytes
     _merged_tokens: dict[tuple[str, int], int] = field(default_factory=dict)
-    _merge_steps: dict[int, list[int]] = field(default_factory=dict)
+    _merge_numbers: dict[int, list[int]] = field(default_factory=dict)
     _versions: tuple[int, ...] = ()
-    _first_step: int = 0
+    _first_merge: int = 0
 
     @classmethod
     def from_state(cls, self_test: bytes, state: RunState) -> EventChecker:
@@ -59,21 +59,21 @@ class EventChecker:
             for name in sorted(state.learners)
             for fragment in range(len(state.fragments))
         }
-        return cls(self_test, merged, _versions=state.versions, _first_step=state.step)
+        return cls(self_test, merged, _versions=state.versions, _first_merge=state.step)
 
-    def trim(self, state: RunState, steps_max: int) -> None:
-        """Forgets merges so that at most twice `steps_max` are kept.
+    def trim(self, state: RunState, merges_max: int) -> None:
+        """Forgets merges so that at most twice `merges_max` are kept.
 
-        `state` is the one after the last checked event. An evaluation of a forgotten step is no
+        `state` is the one after the last checked event. An evaluation of a forgotten merge is no
         longer checked.
         """
-        if state.step - max(self._first_step, state.opening.step) < 2 * steps_max:
+        if state.step - max(self._first_merge, state.opening.step) < 2 * merges_max:
             return
-        self._first_step = state.step - steps_max
+        self._first_merge = state.step - merges_max
         versions = list(state.versions)
-        for fragment, steps in self._merge_steps.items():
-            del steps[: bisect_right(steps, self._first_step)]
-            versions[fragment] -= len(steps)
+        for fragment, numbers in self._merge_numbers.items():
+            del numbers[: bisect_right(numbers, self._first_merge)]
+            versions[fragment] -= len(numbers)
         self._versions = tuple(versions)
 
     def check(self, before: RunState, envelope: Envelope) -> None:
@@ -129,7 +129,7 @@ class EventChecker:
                 return ""
 
     def _count_merge(self, before: RunState, event: FragmentMerged) -> None:
-        self._merge_steps.setdefault(event.fragment, []).append(event.step)
+        self._merge_numbers.setdefault(event.fragment, []).append(event.step)
         for position in event.contributions:
             offer = before.offers[position]
             account = offer.learner, offer.fragment
@@ -145,11 +145,11 @@ class EventChecker:
                 f"evaluates merge {event.step}, {event.tokens} tokens; the run is at merge "
                 f"{before.step}, {before.tokens} tokens"
             )
-        if event.step < self._first_step:
+        if event.step < self._first_merge:
             return ""
         first_versions = self._versions or before.opening.versions
         versions = tuple(
-            first_version + bisect_right(self._merge_steps.get(fragment, []), event.step)
+            first_version + bisect_right(self._merge_numbers.get(fragment, []), event.step)
             for fragment, first_version in enumerate(first_versions)
         )
         if event.versions == versions:

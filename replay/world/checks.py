@@ -147,8 +147,8 @@ class WorldChecks:
     def on_leaving(self, incarnation: int) -> None:
         self._offers.leaving.add(incarnation)
 
-    def on_settings_read(self, step: int, settings: RunConfig) -> None:
-        self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
+    def on_settings_read(self, merge: int, settings: RunConfig) -> None:
+        self._settings.on_step(self.tape.state.opening.run, merge, settings, self.position)
 
     def on_warning(self, name: str, text: str) -> None:
         """Requires a fault for a warning of a syncer or a merger, unless it is true without one."""

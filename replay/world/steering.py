@@ -16,12 +16,12 @@ from streams.events import FragmentMerged, SettingsChanged
 SPEAKER = "steerer"
 
 
-def possible_values(opened: RunConfig, step: int) -> dict[str, Sequence[object]]:
+def possible_values(opened: RunConfig, merge: int) -> dict[str, Sequence[object]]:
     """The values that an operator may set, by key. None slows the run much; some are refused."""
     return {
         "training.lr": (1e-4, 3e-3, 0.01),
         "training.schedule": ("wsd", "linear", "cubic"),
-        "end.steps": (None, step + 1, step + 20, step),
+        "end.steps": (None, merge + 1, merge + 20, merge),
         "outer.lr": (0.3, 0.7, "auto"),
         "outer.momentum": (0.0, 0.5, 1.0),
         "inner_steps": range(opened.inner_steps, (opened.adapt.inner_steps_max or 1) + 1),
@@ -33,7 +33,7 @@ def possible_values(opened: RunConfig, step: int) -> dict[str, Sequence[object]]
         "merge.norm_clip": (1.5, 2.0),
         "retention.keep_merges": (0, 1, 4),
         "retention.history_mb": (0, 1, 100),
-        "retention.pins": ((), (step,), (max(0, step - 2), step + 3)),
+        "retention.pins": ((), (merge,), (max(0, merge - 2), merge + 3)),
         "fragments": (2,),
     }
 
@@ -55,7 +55,7 @@ def draw_change(draws: Draws, keys: Sequence[str], state: RunState) -> SettingsC
 
 
 class SettingsFollowTheRound(Invariant):
-    """A learner trains with the rate of the newest round among the merges up to its clock."""
+    """A learner trains with the rate of the newest round among the merges in its model."""
 
     name = "same settings for all"
 
@@ -78,12 +78,12 @@ class SettingsFollowTheRound(Invariant):
             case _:
                 pass
 
-    def on_step(self, opened: RunConfig, step: int, settings: RunConfig, position: int) -> None:
-        """Checks the learning rate that a learner reads after merge `step`.
+    def on_step(self, opened: RunConfig, merge: int, settings: RunConfig, position: int) -> None:
+        """Checks the learning rate that a learner reads after this merge.
 
         Rounds may be merged out of order, and a learner need not have the earlier merges yet.
         """
-        merged_round, highest_round = self._rounds.get(step, (0, 0))
+        merged_round, highest_round = self._rounds.get(merge, (0, 0))
         before = [
             opened.training.lr,
             *(rate for since, rate in self._rates if since <= merged_round),
@@ -92,5 +92,5 @@ class SettingsFollowTheRound(Invariant):
             before[-1],
             *(rate for since, rate in self._rates if merged_round < since <= highest_round),
         ]
-        fault = f"at merge {step} a learner reads the lr {settings.training.lr}, not {allowed}"
+        fault = f"at merge {merge} a learner reads the lr {settings.training.lr}, not {allowed}"
         self.require(settings.training.lr in allowed, fault, position)

@@ -83,7 +83,7 @@ def peak_rates(folder):
     opening = read_opening(source.open_store(records[0].event), records[0].event)
     history, rates = read_history(records, opening), {}
     for offer in events_of(folder, events.DeltaOffered):
-        clock = history.clock(offer.fragment, offer.base_version)
+        clock = history.progress_at(offer.fragment, offer.base_version)
         rate = settings_at(opening.run, history.changes, clock.round).training.lr
         rates.setdefault(offer.learner, set()).add(rate)
     return rates

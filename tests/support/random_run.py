@@ -95,8 +95,8 @@ class RandomLearner:
             self.folded += 1
 
 
-def latest_clock(clocks: Iterable[learner_state.RunClock]) -> learner_state.RunClock:
-    return reduce(learner_state.RunClock.later, clocks)
+def latest_progress(merges: Iterable[learner_state.MergeProgress]) -> learner_state.MergeProgress:
+    return reduce(learner_state.MergeProgress.later, merges)
 
 
 class RandomRun:
@@ -140,7 +140,7 @@ class RandomRun:
         nonce = digest(f"{name} {number} {self.random.random()}")[:16]
         learner.apply(
             ModelLoaded(
-                versions, nonce, latest_clock(each.clock for each in learner.state.fragments)
+                versions, nonce, latest_progress(each.clock for each in learner.state.fragments)
             )
         )
         learner.held = [[] for _ in range(self.fragments)]
@@ -256,7 +256,9 @@ class RandomRun:
             if version > learner.based_on[fragment] or command.refresh == "heal":
                 learner.writes.append((fragment, version, learner.state.learner_step))
             learner.held[fragment], learner.based_on[fragment] = kept, version
-        clock = latest_clock(learner.fetched[fragment].clock for fragment, _ in command.versions)
+        clock = latest_progress(
+            learner.fetched[fragment].progress for fragment, _ in command.versions
+        )
         learner.apply(VersionsApplied(command.versions, command.refresh, clock))
 
     def _merged_units(self, fragment: int, version: int) -> set[StepId]:

@@ -21,8 +21,8 @@ from decodiloco.learner.machine.state import (
     Anchor,
     FragmentState,
     LearnerState,
+    MergeProgress,
     OthersTokens,
-    RunClock,
 )
 from decodiloco.protocol.pace import moving_average
 from decodiloco.store.run.opening import Opening
@@ -35,9 +35,9 @@ PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps conta
 
 def begin(opening: Opening, learner: str) -> LearnerState:
     """The state before any input: each fragment's newest version is its initial one."""
-    clock = RunClock(opening.step, opening.tokens)
+    progress = MergeProgress(opening.step, opening.tokens)
     initial = zip(opening.versions, opening.fragments, strict=True)
-    fragments = tuple(FragmentState(version, manifest, clock) for version, manifest in initial)
+    fragments = tuple(FragmentState(version, manifest, progress) for version, manifest in initial)
     state = LearnerState(opening=opening, learner=learner, fragments=fragments, step=opening.step)
     state = replace(state, others=OthersTokens(opening.tokens), buffers=opening.buffers)
     return checkpoints.inherit(state)
@@ -164,7 +164,7 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
         replace(fragment, anchor=Anchor(version, state.learner_step, state.tokens_trained))
         for fragment, version in zip(state.fragments, event.versions, strict=True)
     )
-    return replace(state, fragments=fragments, nonce=event.nonce, clock=event.clock)
+    return replace(state, fragments=fragments, nonce=event.nonce, clock=event.progress)
 
 
 def _count_copies(state: LearnerState) -> LearnerState:

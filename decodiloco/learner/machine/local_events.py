@@ -8,8 +8,8 @@ from decodiloco.learner.machine.state import (
     FetchVersion,
     FragmentCopy,
     Leaving,
+    MergeProgress,
     Refresh,
-    RunClock,
 )
 from streams.event_parts import ScriptWork
 from streams.events import LearnerMessage
@@ -20,12 +20,12 @@ from streams.value import Value
 class ModelLoaded(Value):
     """Before joining: one version of each fragment was written into the model.
 
-    `nonce` identifies the `LearnerJoined` to come; `clock` is that of the newest version.
+    `nonce` identifies the `LearnerJoined` to come; `progress` is that of the newest version.
     """
 
     versions: tuple[int, ...]
     nonce: bytes
-    clock: RunClock = RUN_START
+    progress: MergeProgress = RUN_START
 
 
 class ResidualsRestored(Value):
@@ -61,12 +61,12 @@ class FragmentsCopied(Value):
 class VersionsApplied(Value):
     """These versions, as pairs of fragment and version, were written into the live parameters.
 
-    `clock` is that of the newest of them.
+    `progress` is that of the newest of them.
     """
 
     versions: tuple[tuple[int, int], ...]
     refresh: Refresh = ""
-    clock: RunClock = RUN_START
+    progress: MergeProgress = RUN_START
 
 
 class VersionsPinned(Value):

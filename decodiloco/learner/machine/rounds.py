@@ -27,10 +27,10 @@ from decodiloco.learner.machine.state import (
     FragmentCopy,
     FragmentState,
     LearnerState,
+    MergeProgress,
     Patch,
     PendingRound,
     Refresh,
-    RunClock,
 )
 from decodiloco.merge.gates import EXTREME_NORM, NOT_FINITE, STORE_REASONS
 from decodiloco.protocol.pace import moving_average
@@ -197,7 +197,7 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
         fragment,
         newest=event.version,
         manifest=event.parameters,
-        clock=RunClock(event.step, fragment.round.tokens, event.round),
+        clock=MergeProgress(event.step, fragment.round.tokens, event.round),
         round=None,
         patches=_useful_patches(patches, stored_age, event.parameters.bytes),
         stored_age=stored_age,
@@ -361,7 +361,7 @@ def on_versions_applied(state: LearnerState, event: VersionsApplied) -> LearnerS
         state = state.with_fragment(index, fragment)
     return replace(
         state,
-        clock=state.clock.later(event.clock),
+        clock=state.clock.later(event.progress),
         adoptions=unreported_adoptions(state),
         healed_step=state.learner_step if event.refresh == "heal" else state.healed_step,
         final=state.final or event.refresh == "close",

@@ -33,16 +33,16 @@ Refresh = Literal["", "heal", "close"]
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class RunClock:
+class MergeProgress:
     """The run's progress when a version was merged: merges so far, its round and their tokens."""
 
-    step: int = 0
+    step: int = 0  # the number of the merge
     tokens: int = 0
     round: int = 0
 
-    def later(self, other: RunClock) -> RunClock:
-        """The maximum of both clocks, field by field."""
-        return RunClock(
+    def later(self, other: MergeProgress) -> MergeProgress:
+        """The maximum of both, field by field."""
+        return MergeProgress(
             max(self.step, other.step), max(self.tokens, other.tokens), max(self.round, other.round)
         )
 
@@ -71,7 +71,7 @@ class OthersTokens(Value):
 
 
 NO_OTHERS = OthersTokens()
-RUN_START = RunClock()
+RUN_START = MergeProgress()
 NO_TRAFFIC = Traffic(
     deltas_up=0, checkpoints_up=0, patches_down=0, versions_down=0, checkpoints_down=0
 )
@@ -161,7 +161,7 @@ class FragmentState(Value):
 
     newest: int  # with `manifest` and `clock`, the newest version on the tape
     manifest: Manifest
-    clock: RunClock = RUN_START
+    clock: MergeProgress = RUN_START  # its stored name; it tells no time
     # The version in the live parameters; -1 until the first is applied.
     anchor: Anchor = Anchor(version=-1, learner_step=0, tokens_trained=0)
     # Made at the last step boundary, so that a round which opens during a step is answered at once.
@@ -300,9 +300,10 @@ class LearnerState(Value):
     journal: bytes = b""  # the part that the tape lacks; a refused delta does not record its piece
     journal_offset: int = 0  # the bytes that the tape has
     step: int = 0  # the newest merge on the tape
-    # Of the newest merge in the model. It changes only when the learner joins or applies a version,
-    # so that the learning rate of every step can be recomputed from the tape.
-    clock: RunClock = RUN_START
+    # The run's progress at the newest merge in the model, for `session.clock`. It changes only when
+    # the learner joins or applies a version, so that the learning rate of every step can be
+    # recomputed from the tape.
+    clock: MergeProgress = RUN_START
     round: int = 0  # with `pace_seconds`, predicts the next rounds, to copy ahead of them
     pace_seconds: float = 0.0
     reported_tokens: int = 0  # how many of `tokens_trained` the tape has
@@ -355,7 +356,7 @@ class LearnerState(Value):
         return self.others.estimate(self.tokens_trained) + self.tokens_trained
 
     @property
-    def clock_values(self) -> Values:
+    def changed_in_model(self) -> Values:
         """The changed settings as of the newest merge in the model, which a training loop reads."""
         return values_at(self.changes, self.clock.round)
 
@@ -424,12 +425,12 @@ class SubmitDelta(Value):
 
 
 class FetchVersion(Value):
-    """Download a merged version of a fragment; `clock` is the run's at that merge."""
+    """Download a merged version of a fragment; `progress` is the run's at that merge."""
 
     fragment: int
     version: int
     manifest: Manifest
-    clock: RunClock = RUN_START
+    progress: MergeProgress = RUN_START
     patches: tuple[Patch, ...] = ()
     stored_age: int = 0  # this and `patches` are as in `FragmentState`
 

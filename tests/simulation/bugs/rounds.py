@@ -225,4 +225,4 @@ def rate_changed():
 @bug("same settings for all", faults=("set",), rules_min=3)
 def rate_at_once():
     """A learner takes a changed rate when it reads the event, not with the merge of its round."""
-    yield LearnerState, "clock_values", property(lambda state: values_at(state.changes, 2**53))
+    yield LearnerState, "changed_in_model", property(lambda state: values_at(state.changes, 2**53))

@@ -13,7 +13,7 @@ from decodiloco.learner.machine.state import (
     FetchVersion,
     Leave,
     Leaving,
-    RunClock,
+    MergeProgress,
     StoreCheckpoint,
     SubmitDelta,
 )
@@ -297,9 +297,9 @@ def test_the_clock_is_that_of_the_newest_adopted_merge(learner):
     learner.step(0)
     assert (learner.state.step, learner.state.clock, learner.state.closing) == (1, RUN_START, False)
     (fetch,) = background_commands(learner.state)
-    assert isinstance(fetch, FetchVersion) and fetch.clock == RunClock(1, 77, 1)
+    assert isinstance(fetch, FetchVersion) and fetch.progress == MergeProgress(1, 77, 1)
     learner.fetch()
-    learner.apply(local.VersionsApplied(((0, 1),), clock=fetch.clock))
-    assert learner.state.clock == RunClock(1, 77, 1)
+    learner.apply(local.VersionsApplied(((0, 1),), progress=fetch.progress))
+    assert learner.state.clock == MergeProgress(1, 77, 1)
     learner.close()
     assert learner.state.closing

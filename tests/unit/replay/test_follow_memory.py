@@ -56,7 +56,7 @@ def test_trimming_at_every_merge_keeps_the_right_versions(run, monkeypatch):
         assert result.error is None, result.error
         if isinstance(envelope.event, FragmentMerged):
             versions.append(shadow.state.versions)
-        known = shadow._event_checker._first_step
+        known = shadow._event_checker._first_merge
         assert not known or shadow._event_checker._versions == versions[known]
 
     shadow.check_tokens()
@@ -81,7 +81,7 @@ def test_only_evaluations_of_remembered_steps_are_checked(run):
         wrong = (versions[step][0] + 1, *versions[step][1:])
         assert "evaluates versions" in fault(step, wrong)
     assert not fault(0, (9, 9, 9))
-    assert sum(map(len, checker._merge_steps.values())) <= 6
+    assert sum(map(len, checker._merge_numbers.values())) <= 6
 
 
 def test_a_check_that_begins_later_counts_the_tokens_that_were_merged_before(run):

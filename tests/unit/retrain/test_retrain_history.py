@@ -9,7 +9,7 @@ import pytest
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.learner.machine.state import RunClock
+from decodiloco.learner.machine.state import MergeProgress
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.retrain.history import AdoptedVersion, BatchSizes, TrainingHistory
@@ -94,7 +94,9 @@ def test_offers_adoptions_and_checkpoints_are_placed_at_their_reported_steps():
     )
     assert (incarnation.last_step, incarnation.last_position) == (7, 8)
     assert incarnation.tokens_by_step == {0: 0, 4: 400, 5: 500, 7: 700}
-    assert history.clock(0, 1) == RunClock(1, 70) and history.clock(0, 0) == RunClock(0, 0)
+    assert history.progress_at(0, 1) == MergeProgress(1, 70) and history.progress_at(
+        0, 0
+    ) == MergeProgress(0, 0)
     assert history.merged_at == {5: 6, 8: 9}
     assert history.version_uses == {(0, 0): 1, (1, 0): 1, (0, 1): 1}
 
