@@ -37,7 +37,7 @@ from decodiloco.merge.plan import MEDIAN_COUNT_MIN
 from decodiloco.merge.radial_directional import NORM_MIN
 from streams.value import Value
 
-COMMON_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
+OTHERS_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
 # Nor do they within this many standard deviations (1 / √elements) of the cosine of random vectors.
 CHANCE_DEVIATIONS = 4.0
 # If the outer momentum is one of the others, they must agree more, since momentum overshoots.
@@ -172,7 +172,7 @@ def find_outlier(
     per delta; if the momentum is the outlier, no delta is.
     """
     has_momentum = len(agreements) > len(limits)
-    rest_min = _common_cosine_min(has_momentum, elements)
+    rest_min = _others_cosine_min(has_momentum, elements)
     with_momentum = (*limits, max(limits))
     outliers = [
         (agreement.own, index)
@@ -190,7 +190,7 @@ def find_suspects(
 ) -> tuple[int, ...]:
     """The indices of deltas that agree with the others no more than random ones would."""
     has_momentum = len(agreements) > deltas
-    rest_min = _common_cosine_min(has_momentum, elements)
+    rest_min = _others_cosine_min(has_momentum, elements)
     return tuple(
         index
         for index, agreement in enumerate(agreements[:deltas])
@@ -208,7 +208,7 @@ def is_exclusion_allowed(deltas: int, left_out: int, with_momentum: bool) -> boo
     return left_out + 1 <= (deltas + left_out + with_momentum - 1) // 2
 
 
-def _common_cosine_min(with_momentum: bool, elements: int) -> float:
+def _others_cosine_min(with_momentum: bool, elements: int) -> float:
     """The least mean cosine at which the other vectors count as having a common direction."""
-    least = max(COMMON_COSINE_MIN, CHANCE_DEVIATIONS / math.sqrt(elements))
+    least = max(OTHERS_COSINE_MIN, CHANCE_DEVIATIONS / math.sqrt(elements))
     return max(MOMENTUM_COSINE_MIN, least) if with_momentum else least
