@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from blake3 import blake3
 
-from decodiloco.config.times import REPORT_SECONDS_MAX, RESEND_SECONDS
+from decodiloco.config.times import REPORT_SECONDS_MAX, RESEND_SECONDS, faded_seconds
 from decodiloco.fragments.part import read_local
 from decodiloco.learner.machine.commands import missing_pinned
 from decodiloco.learner.machine.local_events import VersionsPinned
@@ -69,6 +69,7 @@ class MergedView:
         self._evaluated_step = self._core.state.learner_step
         self._evaluated_merge = self._core.state.clock.step
         self._own_evaluations = 0  # in a row, of its own weights
+        self._early_evaluations = 0  # the last ones of those, since the syncer was last silent
         self._has_warned = False
         self._waited_seconds = -math.inf  # when the last wait for a download ended
         self._in_order = asyncio.Lock()  # held while a message is sent
@@ -110,14 +111,26 @@ class MergedView:
             self._own_evaluations = 0 if has_news else self._own_evaluations + 1
             self._evaluated_step = state.learner_step
             self._evaluated_merge = merge.step
-        if self._own_evaluations == OWN_EVALUATIONS_TOLERATED and not self._has_warned:
+            self._warn_if_too_frequent()
+        return not self._own_evaluations
+
+    def _warn_if_too_frequent(self) -> None:
+        """Warns once if several evaluations in a row have come before their merge.
+
+        Those without a syncer do not count: no merge arrives then, however rare they are.
+        """
+        silent_seconds = self._runtime.transport.silent_seconds
+        has_syncer = silent_seconds <= faded_seconds(self._core.run.times)
+        is_early = bool(self._own_evaluations) and has_syncer
+        self._early_evaluations = self._early_evaluations + 1 if is_early else 0
+        if self._early_evaluations == OWN_EVALUATIONS_TOLERATED and not self._has_warned:
             self._has_warned = True
+            inner_steps = self._core.state.settings.inner_steps
             self._runtime.log.warning(
                 "evaluations come faster than merges arrive, so they measure this learner's own "
                 "weights and are not recorded; to measure the merged model, evaluate at most "
-                f"every {state.settings.inner_steps} steps, or lower the setting inner_steps"
+                f"every {inner_steps} steps, or lower the setting inner_steps"
             )
-        return not self._own_evaluations
 
     def _download(self, merge: int) -> bool:
         """Waits for the versions of this merge, and returns whether they came.

@@ -99,6 +99,14 @@ class VirtualRun:
                 self.scheduler.run_for(0.5)
         return self
 
+    def start_syncer(self):
+        """The run's creation starts the first one."""
+        self._syncer, own = self._process(Machine("syncer", "syncer", job_seconds=0.02))
+        self._syncer.start(partial(self._syncer.run, run_syncer(self._config(), "syncer", own)))
+
+    def kill_syncer(self):
+        self._syncer.kill()
+
     def events_of(self, kind):
         return [each.event for each in self.records if isinstance(each.event, kind)]
 
@@ -142,8 +150,7 @@ class VirtualRun:
         if not self._is_created:
             self._is_created, places = True, (backends.tape, backends.store, backends.host)
             self._starting[0].run(append_opening(config, trained_tensors(model), *places))
-            process, own = self._process(Machine("syncer", "syncer", job_seconds=0.02))
-            process.start(partial(process.run, run_syncer(self._config(), "syncer", own)))
+            self.start_syncer()
 
     def _config(self, **here):
         return Config(run=self._run, here=HereConfig(store=self.blobs.url, cache_mb=1000, **here))

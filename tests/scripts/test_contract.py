@@ -173,6 +173,27 @@ def test_evaluations_between_two_merges_are_no_plateau():
     assert "evaluations come faster than merges" in said
 
 
+def test_a_dead_syncer_is_no_reason_to_evaluate_less_often():
+    run = VirtualRun(1, inner_steps=4, times={"lost_seconds": 60.0})
+
+    def script(process):
+        own = Script(process, steps=200)
+        for step in own.session.steps():
+            own.train()
+            if step == 40:
+                run.kill_syncer()
+            if step == 100:
+                run.start_syncer()
+            if step % 10 == 0:
+                own.session.evaluate(own.weight)
+
+    said = said_in(run, script)
+
+    evaluated = {report.global_step for report in run.events_of(EvaluationReported)}
+    assert evaluated >= {31, 151} and not evaluated & {61, 71, 81, 91}
+    assert not [text for text in said if "evaluations come faster" in text]
+
+
 def test_a_model_with_untrained_fragments_is_not_measured_after_the_learners_own():
     def script(process):
         model = torch.nn.ParameterList([torch.ones(16) for _ in range(4)])
