@@ -44,7 +44,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "dir": folder,
         "tape": f"{folder}/run.tape",
         "run": state.run,
-        "learners": len(learners),
+        "learners": sum(not _failed_untrained(progress, id_) for id_ in state.learners),
         "tokens": report["tokens"] - state.opening.tokens,
         "steps": sum(learner["step"] for learner in learners),
         "global_step": report["global_step"],
@@ -86,6 +86,13 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "digests_equal": all(digest_matches) if digest_matches else None,
         "digest": state.closed.digest.hex() if state.closed else None,
     }
+
+
+def _failed_untrained(progress: RunProgress, id_: str) -> bool:
+    """Whether a learner has failed without a step, as one that only the launcher has joined."""
+    learner = progress.state.learners[id_]
+    has_failed = learner.status == "left" and progress.view.departures[id_].reason == "failed"
+    return has_failed and not learner.learner_step
 
 
 def _evaluated_steps(

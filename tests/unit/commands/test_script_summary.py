@@ -2,6 +2,7 @@
 
 import pytest
 
+from decodiloco.launch.narration import STAND_IN
 from decodiloco.launch.placement import VISIBLE_GPUS, shares_device
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.summary import summarize
@@ -49,6 +50,20 @@ def test_scripts_have_the_same_model_only_if_all_have_kept_it(all_kept, replaced
 
     assert ("the same model" in text_of(progress)) == is_said
     assert "all learners" not in text_of(progress)
+
+
+def test_a_learner_that_failed_before_its_join_is_not_counted_as_trained():
+    driver = SyncerDriver(fragments=2, inner_steps=4, learners_min=3)
+    for learner in "ab":
+        driver.join(learner)
+    driver.join("c", fingerprint=STAND_IN)
+    leave(driver, "c", reason="failed", learner_step=0, tokens_trained=0)
+    leave(driver, "b", reason="failed", learner_step=4, tokens_trained=400)
+    progress = RunProgress(driver.opening)
+    advance(progress, driver)
+
+    assert summarize(progress, "runs/train")["learners"] == 2
+    assert text_of(progress).startswith("2 learners trained")
 
 
 def test_an_early_stop_is_named_with_its_place():
