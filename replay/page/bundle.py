@@ -20,7 +20,7 @@ from replay.page.indexed_run import NO_REPORT, IndexedRun
 from replay.page.moments import Plain
 from streams.json_text import to_json
 
-BUNDLE_BYTES = 134_000  # with the dashboard, under 200 kB
+REPORT_BYTES_MAX = 200_000  # of the whole file: the dashboard, and its data
 STOPS_MIN = 8  # of merges, and as many of other events
 STOPS_MAX = 256
 LEARNER_ROWS_MAX = 16_384  # more never fit, so they are not computed
@@ -61,7 +61,8 @@ async def make_bundle(
 ) -> Bundle:
     """Packs a report's data: both ends of the tape, the `wanted` positions, and what else fits.
 
-    The number of merges and marks is lowered until the bundle has at most BUNDLE_BYTES.
+    The number of merges and marks is lowered until the report fits into REPORT_BYTES_MAX, but not
+    below STOPS_MIN.
     """
     history = run.history
     now = await run.now()
@@ -74,6 +75,7 @@ async def make_bundle(
     moments[history.position] = now
     timeline = history.timeline() | {"comparison": comparison}
     data = {"timeline": timeline, "arguments": arguments, "notice": run.feed.notice}
+    room_bytes = REPORT_BYTES_MAX - len(render_page().encode())
     while True:
         positions = sorted({*fixed, *_spread(merges, count), *_spread(marks, count)})
         kept = [moments[position] for position in positions]
@@ -81,7 +83,7 @@ async def make_bundle(
         kept_rounds = {merge: rounds[merge] for merge in numbers if merge in rounds}
         first_shown = wanted[0] if wanted else None
         text = _pack({**data, "moments": kept, "rounds": kept_rounds, "at": first_shown})
-        if len(text) <= BUNDLE_BYTES or count == STOPS_MIN:
+        if len(text) <= room_bytes or count == STOPS_MIN:
             return Bundle(text, len(kept), note)
         count = max(STOPS_MIN, 3 * count // 4)
 

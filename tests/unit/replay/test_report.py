@@ -36,13 +36,25 @@ def report(replay, own_run, tmp_path, monkeypatch):
 
 def test_a_report_has_the_asked_position_however_small_it_is(report, replay, tmp_path, monkeypatch):
     full, _ = report("--at", 17)
-    monkeypatch.setattr("replay.page.bundle.BUNDLE_BYTES", 1)
+    monkeypatch.setattr("replay.page.bundle.REPORT_BYTES_MAX", 1)
     small, _ = report("--at", 17)
 
     state = replay("state", tmp_path, "--at", 17, "--from-start", "--json").json()
     state = {key: state[key] for key in ("position", "step", "tokens", "versions", "digest")}
     assert state in [{key: each[key] for key in state} for each in small["moments"]]
     assert len(small["moments"]) < len(full["moments"])
+
+
+def test_the_limit_of_a_report_counts_the_dashboard_as_well_as_the_data(
+    report, tmp_path, monkeypatch
+):
+    report()
+    bytes_max = (tmp_path / "run.html").stat().st_size - 1
+    monkeypatch.setattr("replay.page.bundle.REPORT_BYTES_MAX", bytes_max)
+
+    report()
+
+    assert (tmp_path / "run.html").stat().st_size <= bytes_max
 
 
 def test_a_round_says_why_it_has_no_norms(report, own_run, tmp_path):
