@@ -19,11 +19,11 @@ OTHER_BITS, STALLS = "other bits", "the training thread waits"
 BUGS = {
     "a copy does not wait for the step": (
         DeviceLink.fill,
-        ("self._down.wait_stream(self._backend.current_stream(self.device))", "pass"),
+        ("self._to_host_stream.wait_stream(self._backend.current_stream(self.device))", "pass"),
         UNORDERED,
     ),
     "a clone is freed during its copy": (
-        DeviceLink.fill, ("tensor.record_stream(self._down)", "pass"), FREED
+        DeviceLink.fill, ("tensor.record_stream(self._to_host_stream)", "pass"), FREED
     ),
     "the live tensor is copied, not a clone": (
         DeviceLink.to_host, (".clone(memory_format=layout)", ""), UNORDERED
