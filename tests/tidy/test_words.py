@@ -1,4 +1,7 @@
-"""Messages and --help use the field's words, and cite no file that an installed package lacks."""
+"""Messages and --help use the field's words, and cite no file that an installed package lacks.
+
+The header of a source file defines no words of its own.
+"""
 
 import ast
 import re
@@ -12,6 +15,7 @@ RETIRED = re.compile(
     re.IGNORECASE,
 )
 REPOSITORY_FILE = re.compile(r"(?<![\w/])(docs|deploy|examples|tests)/\w|\w\.md\b")
+ITALICS = re.compile(r"(?<![\w*`])\*[A-Za-z][A-Za-z \n-]*\*(?![\w*])")
 
 
 def messages():
@@ -39,3 +43,12 @@ def test_no_message_has_a_retired_word():
 
 def test_no_message_cites_a_file_of_the_repository():
     assert occurrences(REPOSITORY_FILE) == []
+
+
+def test_no_header_defines_a_term_in_italics():
+    """Choose a name that needs no definition, or explain the term once, at its type."""
+    headers = {
+        path: ast.get_docstring(ast.parse(text_of(path))) for path in python_files(*PACKAGES)
+    }
+    terms = {path: ITALICS.findall(header or "") for path, header in headers.items()}
+    assert {path: found for path, found in terms.items() if found} == {}
