@@ -18,7 +18,9 @@ rules_6_bug = partial(bug, rules_min=6, faults=())
 @rules_6_bug(REBUILT)
 def deltas_of_a_kept_version_go():
     """A horizon keeps the stored version and the patches that lead to a kept one, but no delta."""
-    yield after(Inventory, "_chain", lambda chain: [each._replace(deltas=()) for each in chain])
+    yield after(
+        Inventory, "_merges_to_rebuild", lambda chain: [each._replace(deltas=()) for each in chain]
+    )
     yield constant(ReadBack, "find_break", None)  # or it would store the version instead
 
 
@@ -31,7 +33,11 @@ def reports_go():
 @rules_6_bug(REBUILT)
 def stored_base_goes():
     """A horizon keeps the merges since a stored version, but not that version."""
-    yield after(Inventory, "_chain", lambda chain: [each for each in chain if not each.stored_at])
+    yield after(
+        Inventory,
+        "_merges_to_rebuild",
+        lambda chain: [each for each in chain if not each.stored_at],
+    )
 
 
 @rules_6_bug("bytes before words")
