@@ -13,7 +13,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -73,30 +72,16 @@ def cores(root):
 
 
 def paced(root):
-    """These mostly sleep, so some run side by side. That can only lengthen those with learners."""
-    programs = install(root / "installed")
-    with ThreadPoolExecutor() as pool, far_machines(programs, root) as far:
-        alone = pool.submit(timed, Folder(root), *SCRIPT, *PACED)
-        time.sleep(15)  # its start is not disturbed
-        found = {"four learners": up(Folder(root), ("--learners", 4), PACED)}
-        slow = partial(guest, Folder(root), (*PACED, "--step_seconds", 1.5))
-        passing = partial(guest, Folder(root), PACED, percent=(33, 67))
-        others = {
-            "one behind 20 Mbit/s and 150 ms": (
-                far.rented,
-                LISTEN[:4],
-                partial(guest, far.home, PACED),
-            ),
-            "one at a third of the speed": (Folder(root), listen(), slow),
-            "a guest for the second third": (Folder(root), listen(), passing),
-        }
-        running = {}
-        for name, (host, options, beside) in others.items():
-            running[name] = pool.submit(up, host, options, PACED, beside)
-            time.sleep(20)
-        found |= {name: each.result() for name, each in running.items()}
-        for name, result in found.items():
-            compare("paced gpt", alone.result(), name, result)
+    """Steps that sleep as if on a GPU: alone, and on four kinds of cluster in turn."""
+    show = partial(compare, "paced gpt", timed(Folder(root), *SCRIPT, *PACED))
+    show("four learners", up(Folder(root), ("--learners", 4), PACED))
+    slow = partial(guest, Folder(root), (*PACED, "--step_seconds", 1.5))
+    show("one at a third of the speed", up(Folder(root), listen(), PACED, slow))
+    passing = partial(guest, Folder(root), PACED, percent=(33, 67))
+    show("a guest for the second third", up(Folder(root), listen(), PACED, passing))
+    with far_machines(install(root / "installed"), root) as far:
+        distant = partial(guest, far.home, PACED)
+        show("one behind 20 Mbit/s and 150 ms", up(far.rented, LISTEN[:4], PACED, distant))
         short, long = (far_ddp(far, steps).seconds for steps in (2, 2 + DDP_STEPS))
         print(f"DDP at 20 Mbit/s, without the delay: {(long - short) / DDP_STEPS:.2f} s a step")
 
