@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 import decodiloco
 from decodiloco.errors import DeviceFailed, ModelUnfit
 from decodiloco.fragments.part import local_tensor
+from replay.retrain.recorded_machine import had_varying_kernels
 from streams.events import LearnerJoined
 from tests.devices.processes import sim_log
 from tests.support.learner_cluster import MemoryCluster
@@ -297,3 +298,20 @@ def sum_losses(device):
 
 def test_a_summed_loss_is_named_although_a_gpus_losses_come_late(on_devices):
     on_devices(sum_losses)
+
+
+def record_kernels(device):
+    cluster = MemoryCluster()
+    with cluster.syncer():
+        for is_set in (False, True):
+            here = cluster.config.here.model_copy(update={"deterministic": is_set})
+            cluster.config = cluster.config.model_copy(update={"here": here})
+            join(cluster, small_model().to(device)).close()
+    recorded = [joined.fingerprint for joined in cluster.events_of(LearnerJoined)]
+    assert [had_varying_kernels(text) for text in recorded] == [True, False]
+    assert f"gpus {torch.get_device_module(device).device_count()}" in recorded[0]
+    assert torch.are_deterministic_algorithms_enabled()
+
+
+def test_a_join_records_its_gpus_and_whether_their_kernels_are_deterministic(on_devices):
+    on_devices(record_kernels)

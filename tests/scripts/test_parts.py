@@ -246,11 +246,11 @@ def test_any_output_becomes_printable_lines(tmp_path_factory, pieces):
     assert not {"\x1b", "\r", "\n"} & {*"".join(output.new_lines(0, True))}
 
 
-def test_gpus_are_shared_equally_under_their_visible_names():
+def test_gpus_are_shared_equally():
     notes = []
 
-    assert share_gpus([0, 1, 2, 3, 4], "", 2, notes.append) == ["0,1", "2,3"]
-    assert share_gpus([0, 1], "6, GPU-ab", 3, notes.append) == ["6", "GPU-ab", "6"]
+    assert share_gpus([*"01234"], 2, notes.append) == ["0,1", "2,3"]
+    assert share_gpus(["6", "GPU-ab"], 3, notes.append) == ["6", "GPU-ab", "6"]
     assert notes[0].endswith("1 stay idle") and notes[2].endswith("use --learners 2")
 
 

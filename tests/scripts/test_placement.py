@@ -25,13 +25,13 @@ from tests.tidy.repository import ROOT
     ],
 )
 def test_gpus_are_divided_by_the_variable_that_their_backend_reads(monkeypatch, kind, variable):
-    monkeypatch.setenv(variable, "4,6")
+    monkeypatch.setenv(variable, "6, GPU-ab")
     monkeypatch.setattr(getattr(torch, kind), "is_available", lambda: True)
     monkeypatch.setattr(getattr(torch, kind), "device_count", lambda: 2)
 
     given = placement.script_variables(HereConfig(store="memory://s", device=kind), 2, print)
 
-    assert [each.get(variable) for each in given] == ["4", "6"]
+    assert [each.get(variable) for each in given] == ["6", "GPU-ab"]
 
 
 @pytest.mark.parametrize(
