@@ -21,7 +21,7 @@ from streams import events
 from tests.tidy.repository import PACKAGES, text_of
 
 FOLDER = Path(__file__).with_name("releases")
-RELEASES = ("0.1", "0.2", "0.3", "0.4", "0.5", "0.6")
+RELEASES = ("0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7")
 INTEGRATIONS = (
     "data.ResumableBatches",
     "lightning.LightningLearner",

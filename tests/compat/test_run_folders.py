@@ -4,6 +4,7 @@
 and another outer rate, stopped at merge 151. `whole4` is a finished run of 0.4 with its defaults.
 `whole5` is one of 0.5: a script with split batches, BatchNorm and an EMA in its `state`.
 `whole6` is one of 0.6: a script with split batches and an EMA, whose second learner was killed.
+`whole7` is one of 0.7: the same with BatchNorm and named results.
 Tapes of all releases are in tests/golden.
 """
 
@@ -58,13 +59,15 @@ def run(program, command, *arguments):
         (4, 4768, "b8124244", 22),
         (5, 440, "16c87809", 52),
         (6, 976, "81787ae3", 169),
+        (7, 560, "8c4e548a", 171),
     ],
 )
 def test_a_finished_run_has_its_state_and_is_verified_and_forked(
     tmp_path, minor, tokens, digest, merges
 ):
     folder = unpacked("whole", tmp_path, minor)
-    longer = {5: "end.tokens=2560", 6: "end.tokens=15360"}.get(minor, "end.merges=99")
+    tokens_end = {5: 2560, 6: 15360, 7: 12800}.get(minor)
+    longer = f"end.tokens={tokens_end}" if tokens_end else "end.merges=99"
 
     state = run("replay", "state", folder, "--step", 12)
     proof = json_output(replay("verify", folder, "--invariants", "--json"))

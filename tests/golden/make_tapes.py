@@ -64,6 +64,8 @@ RELEASED = (
     "world-5",
     "live-6",
     "world-6",
+    "live-7",
+    "world-7",
 )
 SEED, MERGES = 73, 15
 VOCABULARY = (

@@ -1,4 +1,4 @@
-"""Golden journals: runs of scripts under release 0.6, which every release must retrain bit for bit.
+"""Golden journals: runs of scripts since 0.6, which every release must retrain bit for bit.
 
 Retraining computes a learner's steps, rows, seeds and learning rates anew from its journal, so that
 arithmetic is a stored format. A failure means that it has changed for old runs. Even a fix of a bug
@@ -16,12 +16,16 @@ from replay.tape.file import read_tape_file
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, LearnerJoined
 from tests.golden.journals import scripts
-from tests.golden.journals.make import FOLDER, RUNS, TAPE
+from tests.golden.journals.make import STORED, TAPE, archive_of
 from tests.golden.journals.witness import Witness
 from tests.scripts.generated.test_retrained import retrained
 
 TRAINERS = "transformers", "lightning"
-CASES = [pytest.param(x, marks=[pytest.mark.long] * x.startswith(TRAINERS)) for x in RUNS]
+CASES = [
+    pytest.param(name, rules, marks=[pytest.mark.long] * name.startswith(TRAINERS))
+    for rules, names in STORED.items()
+    for name in names
+]
 
 
 class StoredRun(NamedTuple):
@@ -32,8 +36,8 @@ class StoredRun(NamedTuple):
         return [each.event for each in self.records if isinstance(each.event, kind)]
 
 
-def read_run(name, folder):
-    with tarfile.open(FOLDER / f"{name}.tar.xz") as archive:
+def read_run(name, rules, folder):
+    with tarfile.open(archive_of(name, rules)) as archive:
         files = {entry.name: archive.extractfile(entry).read() for entry in archive}
     (folder / TAPE).write_bytes(files.pop(TAPE))
     blobs = MemoryStore("script")
@@ -59,9 +63,9 @@ def workers_end_with_the_test(monkeypatch):
         iterator._shutdown_workers()
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_a_run_of_release_0_6_is_retrained_bit_for_bit(name, tmp_path):
-    run = read_run(name, tmp_path)
+@pytest.mark.parametrize(("name", "rules"), CASES)
+def test_a_run_of_a_release_is_retrained_bit_for_bit(name, rules, tmp_path):
+    run = read_run(name, rules, tmp_path)
 
     def script(learner):
         getattr(scripts, name)(Witness(pace=lambda _: None), tmp_path / learner)

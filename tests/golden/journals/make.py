@@ -1,10 +1,8 @@
-"""Makes the stored runs, in virtual time. Only the code of release 0.6 can do that.
+"""Makes the stored runs of a new release, in virtual time.
 
-    git worktree add ../release a6c32d0
-    cp -r tests/golden/journals ../release/tests/golden/
-    cd ../release && PYTHONPATH=. python -m tests.golden.journals.make [NAME ...]
+    python -m tests.golden.journals.make NAME ...
 
-Then copy the new archives back. Each holds a run's tape and its blobs.
+Each archive holds a run's tape and its blobs. One that exists is never made again.
 """
 
 import io
@@ -54,6 +52,17 @@ RUNS = {
 }
 
 
+# The runs that are stored, by the rules of the release that made them.
+STORED = {
+    6: (*RUNS,),
+    7: ("epochs_split", "stream_divided", "steps_stretched", "lightning_divided"),
+}
+
+
+def archive_of(name: str, rules: int) -> Path:
+    return FOLDER / (f"{name}.tar.xz" if rules == 6 else f"{name}-{rules}.tar.xz")
+
+
 def play(name: str, folder: Path) -> VirtualRun:
     faults = RUNS[name]
     run = VirtualRun(2, training={"checkpoint_steps": 16})
@@ -84,7 +93,7 @@ def write_archive(name: str, run: VirtualRun, folder: Path) -> None:
     for key in sorted(run.blobs.keys("script/")):
         if not key.startswith(LEFT_OUT):
             files[key] = run.blobs.read(key, 0, run.blobs.size(key))
-    with tarfile.open(FOLDER / f"{name}.tar.xz", "w:xz") as archive:
+    with tarfile.open(archive_of(name, RULES_VERSION), "x:xz") as archive:
         for key, content in files.items():
             entry = tarfile.TarInfo(key)
             entry.size = len(content)
@@ -92,7 +101,6 @@ def write_archive(name: str, run: VirtualRun, folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    assert RULES_VERSION == 6, "run this in a checkout of release 0.6"
-    for name in sys.argv[1:] or RUNS:
+    for name in sys.argv[1:]:
         with TemporaryDirectory() as scratch, warnings.catch_warnings(action="ignore"):
             write_archive(name, play(name, Path(scratch)), Path(scratch))
