@@ -46,7 +46,7 @@ class Attempt:
         hangs: HangPolicy,
         shows_info: bool,
     ) -> None:
-        self.stages: Counter[str] = Counter()  # as of the last `look`
+        self.stages: Counter[str] = Counter()  # the milestones it had reported at the last `poll`
         self.is_quiet = False  # only its errors and our warnings are shown
         self._spec = spec
         self._prefix = f"[{spec.id}] "
@@ -57,24 +57,25 @@ class Attempt:
         self._supervisor = supervisor
         self._display = display
         self._output = ScriptOutput(supervisor.log_path(spec), shows_info)
-        self._pauses = ScriptPauses(hangs)
-        self._group: int | None = None  # of the command's first process
+        self._hang_detector = ScriptPauses(hangs)
+        self._process_group: int | None = None  # of the command's first process
         # Ranks outlive a killed torchrun, in sessions of their own, and would keep their GPUs.
         self._processes: list[psutil.Process] = []
         self._listed_seconds = 0.0  # when `_processes` was read
         self._has_listed_all_ranks = False  # the list was read after a step, so it has every rank
-        self._looked_seconds = time.monotonic()
-        self._touched = 0  # the stage file's time of modification, at the last look
-        self._launch.forget_stages()
+        self._polled_seconds = time.monotonic()
+        self._stage_mtime_ns = 0  # of the file in which it reports them, at the last `poll`
+        self._launch.forget_stages()  # those of the previous attempt
 
     async def run(self, has_input: bool) -> int:
-        """Runs the command, with a terminal wherever the launcher has one. Returns its exit code.
+        """Runs the command to its end, and returns its exit code.
 
-        If it `has_input`, it reads the launcher's own.
+        The script gets a pseudo-terminal for each stream on which the launcher has a terminal. If
+        it `has_input`, it reads the launcher's own standard input instead.
         """
         bars = self._display.bars
         stdin = None if has_input else DEVNULL
-        needs_stdin = not has_input and os.isatty(STDIN)  # `stty size` asks that one
+        needs_stdin = not has_input and os.isatty(STDIN)  # `stty size` needs a terminal on stdin
         has_terminal_output = bars.isatty()
         if has_terminal_output or needs_stdin:
             self._open_terminal(bars.fileno() if has_terminal_output else STDIN)
@@ -87,15 +88,17 @@ class Attempt:
         await self._terminal.close()
         return status
 
-    def look(self) -> None:
-        """Reads the script's stages, passes on a resize of the terminal, and checks for a hang.
+    def poll(self) -> None:
+        """Refreshes what is known of the running script, and checks whether it hangs.
 
-        Call it often while the command runs, and once after its end.
+        It lists the script's processes, reads its `stages` (the milestones that it reports in a
+        file, such as "joined"), and passes on a resize of the terminal. Call it often while the
+        command runs, and once after its end.
         """
         now_seconds = time.monotonic()
-        elapsed_seconds = now_seconds - self._looked_seconds
-        self._looked_seconds = now_seconds
-        # A list reads every process of the machine, so it is rare once all ranks are running.
+        elapsed_seconds = now_seconds - self._polled_seconds
+        self._polled_seconds = now_seconds
+        # Listing children reads every process of the machine, so do it rarely once all ranks run.
         list_seconds = (
             RANKS_POLL_SECONDS if self._has_listed_all_ranks else RANKS_START_POLL_SECONDS
         )
@@ -108,7 +111,11 @@ class Attempt:
             self._watch_for_hang(elapsed_seconds)
 
     def show_output(self, has_ended: bool) -> list[str]:
-        """Prints the new lines of its log, and returns them. Also draws its progress bars."""
+        """Prints the new lines of the script's log and draws its progress bars. Returns the lines.
+
+        While the user types at a prompt of the script, only the echo of the keys is shown. Of a
+        quiet script, only our warnings and errors are printed; the rest is kept for `show_error`.
+        """
         bars = self._display.bars
         if self._is_editing:
             echo = self._output.take_echo()
@@ -130,7 +137,7 @@ class Attempt:
         return lines
 
     def show_error(self) -> None:
-        """After a failure, prints what a quiet script has said last, from its traceback on."""
+        """Prints the output that was hidden of a failed script: from its traceback, or its end."""
         lines = [*self._hidden]
         start = -LAST_LINES_SHOWN
         for number, line in enumerate(lines):
@@ -155,8 +162,9 @@ class Attempt:
         pid = self._supervisor.pid(self._spec.name)
         if pid is None:
             return
-        self._group = pid
+        self._process_group = pid
         self._listed_seconds = time.monotonic()
+        # A script that has reported a training step has started all its ranks.
         self._has_listed_all_ranks = bool(self.stages["stepped"])
         with suppress(psutil.Error):
             command = psutil.Process(pid)
@@ -177,7 +185,8 @@ class Attempt:
                 break
             if may_ignore_signal and waited_seconds > INTERRUPT_SECONDS:
                 may_ignore_signal = False
-                if not self._launch.stages()["left"]:  # it has ignored SIGINT
+                has_left_run = self._launch.stages()["left"]
+                if not has_left_run:  # so it has ignored SIGINT
                     self._signal_group(signal.SIGTERM)
             if is_interrupted:
                 self.show_output(has_ended=False)
@@ -201,11 +210,11 @@ class Attempt:
     def _is_running(self) -> bool:
         return self._supervisor.pid(self._spec.name) is not None
 
-    def _open_terminal(self, like: int) -> None:
-        """Gives the command a terminal with the size of the file descriptor `like`, or warns."""
+    def _open_terminal(self, size_from: int) -> None:
+        """Gives the command a terminal as large as the file descriptor `size_from`, or warns."""
         try:
             log = self._supervisor.log_path(self._spec)
-            self._terminal = LearnerTerminal(log, like, len(self._prefix))
+            self._terminal = LearnerTerminal(log, size_from, len(self._prefix))
         except OSError as error:
             self._display.note(f"WARNING: learner {self._spec.id} gets no terminal: {error}")
             return
@@ -219,18 +228,22 @@ class Attempt:
         return (process for process in self._processes if stages[f"{PID_MARK}{process.pid}"])
 
     def _signal_group(self, number: signal.Signals) -> None:
-        if self._group is not None:
-            signal_group(self._group, number)
+        if self._process_group is not None:
+            signal_group(self._process_group, number)
 
     def _watch_for_hang(self, elapsed_seconds: float) -> None:
-        """Has the script print its stacks if it may hang, and kills it if it does."""
-        touched = self._launch.touched()
-        is_still = touched == self._touched
-        self._touched = touched
+        """Has the script print its stacks if it may hang, and kills it if it does.
+
+        A healthy script keeps touching the file in which it reports its stages, so an unchanged
+        time of modification means that it has been silent since the last poll.
+        """
+        mtime_ns = self._launch.touched()
+        is_silent = mtime_ns == self._stage_mtime_ns
+        self._stage_mtime_ns = mtime_ns
         is_prompting = self._display.is_prompting
-        if is_still and (is_prompting or any(map(_is_paused, self._processes))):
+        if is_silent and (is_prompting or any(map(_is_paused, self._processes))):
             return  # waiting for input, or for a debugger, is no hang
-        finding = self._pauses.look(self.stages, touched, elapsed_seconds)
+        finding = self._hang_detector.advance(self.stages, mtime_ns, elapsed_seconds)
         if finding is None:
             return
         self._display.note(f"WARNING: learner {self._spec.id} {finding.text}")

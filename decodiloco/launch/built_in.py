@@ -17,7 +17,7 @@ from decodiloco.config.times import LEARNERS_LEAVE_SECONDS_MAX, TAPE_IDLE_SECOND
 from decodiloco.launch.cluster import LocalMachine
 from decodiloco.launch.earlier_run import is_replaceable, set_aside, stored_settings
 from decodiloco.launch.folder import TEXT_ID_FILE, check_same_run, existing_config, write_file
-from decodiloco.launch.logs import LogReader, keep_noting, warnings_in
+from decodiloco.launch.logs import LogReader, show_text_problems, warnings_in
 from decodiloco.launch.placement import place_learners, with_batch
 from decodiloco.launch.plan import ProcessSpec, learner_processes, role_process, spot_processes
 from decodiloco.launch.progress import RunProgress
@@ -47,7 +47,7 @@ class BuiltInTrainer:
         folder = machine.folder
         size = machine.size
         note = machine.display.note
-        if suffix := command_suffix(folder):
+        if suffix := command_suffix(folder):  # " -- COMMAND", if a script has run here
             raise UsageError(
                 f"the run in {folder} trains a script's model; add its command, after your "
                 f"options: decodiloco up {quote(str(folder))}{suffix}"
@@ -81,14 +81,14 @@ class BuiltInTrainer:
         machine = self._machine
         folder = str(self._machine.folder)
         processes = [spec for spec in self.learners if not progress.has_finished(spec.id)]
-        # Started late, it would miss a short run's last merge.
+        # The evaluator starts with the learners, or it could miss a short run's last merge.
         processes.append(role_process(folder, "evaluator"))
         if machine.size.listen and progress.state.closed is None:
-            # It stores the next blocks of text, for machines that lack it.
+            # Invited machines may lack the training text, so this puts its tokens in the store.
             processes.append(role_process(folder, "tokenize", "--follow"))
         logs = [*map(machine.supervisor.log_path, processes)]
         async with asyncio.TaskGroup() as group:
-            group.create_task(keep_noting(logs, machine.display.note))
+            group.create_task(show_text_problems(logs, machine.display.note))
             for process in processes:
                 group.create_task(machine.supervisor.keep_running(process))
 
@@ -96,12 +96,15 @@ class BuiltInTrainer:
         return progress.is_finished()
 
     def idle_seconds_max(self, is_closed: bool) -> float:
-        """How long the tape may stand still. Loading or compiling a model takes much longer."""
+        """How long the run may go without a new event before the launcher takes it for stuck.
+
+        A run that loads a pretrained model, or compiles its model, gets much longer.
+        """
         run = self.config.run
         seconds: float = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
         if run.model.source or run.training.compile:
             seconds = SLOW_TAPE_IDLE_SECONDS_MAX
-        if self._machine.size.listen:  # it may wait for machines that are not invited yet
+        if self._machine.size.listen:  # an open run may wait for machines that are invited later
             return max(seconds, run.times.orphan_seconds_max) if is_closed else math.inf
         return seconds
 
@@ -111,7 +114,8 @@ class BuiltInTrainer:
         learners = [spec.name for spec in self.learners]
         if progress and progress.state.closed is not None:  # they exit by themselves
             await supervisor.wait_ended(learners)
-        # To SIGTERM a learner answers that it was preempted. One that has joined handles SIGINT.
+        # A learner that has joined gets SIGINT, since after SIGTERM it would record that it was
+        # preempted. One that is still starting does not handle SIGINT yet.
         joined = {*progress.live_learners} - progress.starting if progress else ()
         asked = [spec.name for spec in self.learners if spec.id in joined]
         await supervisor.stop([*learners, "evaluator", "open", "tokenize"], interrupted=asked)
@@ -140,8 +144,8 @@ def _prepare_folder(
             refusal = None
         except UsageError as error:
             refusal = error
-        is_corrected = refusal is not None or config.run != requested.run
-        if is_corrected and is_replaceable(folder, existing):
+        wants_other_run = refusal is not None or config.run != requested.run
+        if wants_other_run and is_replaceable(folder, existing):
             config = new_config
             text_id = _check_training(new_config, ranks)
             set_aside(folder, existing, note)
@@ -154,7 +158,11 @@ def _prepare_folder(
 def _check_continuation(
     folder: Path, existing: Config, requested: Config, ranks: int
 ) -> tuple[Config, str]:
-    """The config that continues the folder's run, and the id of its text."""
+    """Checks that the requested settings continue the folder's run, on the same training text.
+
+    Returns the config to run with, and the id of the text (a digest). Raises ConfigDiffers or
+    TextChanged.
+    """
     stored = stored_settings(existing)
     check_same_run(folder, requested, stored)
     config = continued_config(existing, requested)
@@ -168,13 +176,14 @@ def _check_continuation(
 
 
 def _check_training(config: Config, ranks: int) -> str:
-    """Raise what the opener or a learner would raise. Returns the id of the text.
+    """Checks batch, text and fragments before any process starts. Returns the text's digest.
 
-    Torch takes seconds to load, so it is only asked about settings that may be wrong.
+    It raises what `decodiloco open` or a learner would raise later. Torch takes seconds to load, so
+    the model is only built if the user may have asked for more fragments than it has parts.
     """
     run = config.run
     check_batch_split(run.training.batch_sequences, ranks)
-    if run.model.source:  # the opener checks the model and samples the text
+    if run.model.source:  # a pretrained model, which `decodiloco open` checks with the text
         check_installed()
         source, *_ = split_choice(run.training.data)
         if ON_HUB.fullmatch(source):

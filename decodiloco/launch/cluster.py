@@ -21,7 +21,7 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.relay import needs_syncer
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
-from decodiloco.launch.faults.injector import FaultInjector, hold_absent
+from decodiloco.launch.faults.injector import FaultInjector, hold_absent_learners
 from decodiloco.launch.folder import existing_config
 from decodiloco.launch.invitations import invite, provision_guests
 from decodiloco.launch.log_rotation import keep_rotating
@@ -104,7 +104,7 @@ class Cluster:
         self._mergers = merger_processes(str(machine.folder), machine.size.mergers)
         self._nats: NatsServer | None = None  # None if the run uses another server
         self._copies: TapeCopies | None = None
-        self._snapshot: StatusSnapshot | None = None  # from the same moment as `progress`
+        self._snapshot: StatusSnapshot | None = None  # saves `progress` for the next start
         self._tasks: list[asyncio.Task[None]] = []  # they run until the run is finished
         self._last_event_seconds = 0.0
         # What later processes wait for:
@@ -128,7 +128,8 @@ class Cluster:
                 supervisor.register_external("nats-server", self._nats.pid)
                 self._machine.display.detail(f"nats-server is ready at {self._nats.url}")
             backends = await servers.enter_async_context(await open_backends(self._config, "up"))
-            with self._keeping_folder_reusable():  # before guests could find the tape missing
+            # This precedes the gateway, or invited machines could find the tape missing.
+            with self._keeping_folder_reusable():
                 await self._check_or_restore_tape(backends)
             gateway = running_gateway(folder, listen, supervisor, self._note)
             await servers.enter_async_context(gateway)
@@ -141,7 +142,7 @@ class Cluster:
                         task.cancel()
                 is_finished = True
             finally:
-                self.selector.may_doze = False
+                self.selector.may_doze = False  # the event loop must react at once while stopping
                 await asyncio.shield(self._stop(backends, is_finished))
 
     async def _run_to_end(self, backends: Backends, servers: AsyncExitStack) -> None:
@@ -149,12 +150,12 @@ class Cluster:
         folder = self._machine.folder
         size = self._machine.size
         supervisor = self._machine.supervisor
-        if self._is_new_folder:  # it loads while the run is created
-            self._start(self._keep_syncer(self._syncers[0]))
-        if size.has_faults:  # scripts start with the run's creation
-            hold_absent(supervisor, size, size.faults)
+        if self._is_new_folder:  # the first syncer can load while the run is created
+            self._start_task(self._keep_syncer(self._syncers[0]))
+        if size.has_faults:  # now, since a user's scripts start when the run is created
+            hold_absent_learners(supervisor, size, size.faults)
         earlier_end = await self._create_or_continue(backends.tape)
-        progress = await self._open(backends)
+        progress = await self._read_progress(backends)
         self.progress = progress
         if size.listen is not None:
             await provision_guests(self._config, AccessFolder(folder))
@@ -163,31 +164,32 @@ class Cluster:
         if self._workload.is_finished(progress):
             return
         self._note_missing_learners(progress)
-        if size.page:  # it sees the others stop, and delays none
+        if size.page:  # the dashboard stops with the servers, so it sees the other processes stop
             module = self._machine.replay.dashboard_module
             page = running_page(module, folder, size.page_port, supervisor, self._machine.display)
             await servers.enter_async_context(page)
         inbox = backends.inboxes[self._config.here.region]
         is_closed = bool(progress.state.closed)
         if size.has_faults:
-            self._start(FaultInjector(progress, supervisor, inbox, size, self._note).run())
-        self._start(self._workload.train(progress, inbox))
-        self._start(self._wait_for_learners(inbox, progress))
+            self._start_task(FaultInjector(progress, supervisor, inbox, size, self._note).run())
+        self._start_task(self._workload.train(progress, inbox))
+        self._start_task(self._release_syncers(inbox, progress))
         unstarted_syncers = self._syncers[1:] if self._is_new_folder else self._syncers
         for syncer in unstarted_syncers:
-            self._start(self._keep_syncer(syncer))
+            self._start_task(self._keep_syncer(syncer))
         if not is_closed:
             for merger in self._mergers:
-                self._start(self._keep_merger(merger))
-        self._start(self._follow_tape(backends, progress))
-        self._start(self._follow_heartbeats(backends, progress))
-        self._start(keep_rotating(folder, self._note))
+                self._start_task(self._keep_merger(merger))
+        self._start_task(self._follow_tape(backends, progress))
+        self._start_task(self._follow_heartbeats(backends, progress))
+        self._start_task(keep_rotating(folder, self._note))
         with self._machine.display.showing():
-            # Planned faults are timed, and a distant server would answer only after a doze.
+            # The event loop may save CPU by reacting late, but not if it must time planned
+            # faults or wait for the answers of a distant server.
             may_lag = self._nats is not None and not size.has_faults
             await self._wait_until_finished(progress, may_lag)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(self._group.create_task(work))
 
     def _start_copies(self, backends: Backends) -> None:
@@ -196,19 +198,19 @@ class Cluster:
     async def _create_or_continue(self, tape: Tape) -> int:
         """Lets the workload create the run if the tape is empty, or else continue it.
 
-        Returns the position at which earlier starts ended. A new run's processes may have written
-        since.
+        Returns the last position on the tape that earlier starts have written. For a new run that
+        is its first event, although its processes may have written more by now.
         """
         with self._keeping_folder_reusable():
             earlier_end = await last_position(tape)
             if not earlier_end:
-                self._learners_joined.set()  # a new run is not closing
+                self._learners_joined.set()  # the syncers of a new run wait for no learner
                 await self._workload.create_run(tape)
             else:
                 await self._workload.continue_run(tape)
-        return max(1, earlier_end)
+        return max(1, earlier_end)  # position 1 is the event that creates the run
 
-    async def _open(self, backends: Backends) -> RunProgress:
+    async def _read_progress(self, backends: Backends) -> RunProgress:
         """Reads the run's first event, and resumes its progress from the snapshot, if any."""
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)
@@ -240,7 +242,7 @@ class Cluster:
         if machine.size.restore:
             await restore_lost_tape(backends, machine.folder, machine.supervisor, self._note)
         else:
-            has_option = machine.size.restore is not None
+            has_option = machine.size.restore is not None  # None: the command has no --restore
             await refuse_lost_tape(backends, can_restore=has_option and self._is_new_folder)
 
     def _invite_guests(self) -> None:
@@ -249,7 +251,10 @@ class Cluster:
                 self._note(line)
 
     async def _catch_up(self, tape: Tape, progress: RunProgress, earlier_end: int) -> None:
-        """Apply the events of earlier starts that the snapshot lacks."""
+        """Brings `progress` up to `earlier_end`, the last event of the run's earlier starts.
+
+        It then says that the run continues, and notes which learners are starting now.
+        """
         now = asyncio.get_running_loop().time()
         async for envelope in read_events(tape, earlier_end, progress.state.position):
             self._apply(progress, envelope, now)
@@ -300,7 +305,7 @@ class Cluster:
         await self._round_opened.wait()  # the first round does not need it: learners first
         await self._machine.supervisor.keep_running(merger)
 
-    async def _wait_for_learners(self, inbox: Inbox, progress: RunProgress) -> None:
+    async def _release_syncers(self, inbox: Inbox, progress: RunProgress) -> None:
         """Let the syncers start; if the run is closing, wait until its learners have rejoined.
 
         Syncers start faster than learners and would close the run without them.
@@ -313,13 +318,19 @@ class Cluster:
         self._learners_joined.set()
 
     async def _wait_for_joins(self, inbox: Inbox, progress: RunProgress) -> None:
-        """Waits until the inbox has a join of each unfinished learner that no syncer has read."""
+        """Waits until each unfinished learner of this machine has asked to join again.
+
+        Its request must be in the inbox behind the last message that a syncer has read.
+        `source.life` identifies the inbox's incarnation, whose sequence numbers begin anew.
+        """
         missing = {id_ for id_ in self._starting_learners() if not progress.has_finished(id_)}
-        read_life, read_sequence = progress.state.inboxes.get(self._config.here.region, ("", 0))
+        read_incarnation, read_sequence = progress.state.inboxes.get(
+            self._config.here.region, ("", 0)
+        )
         async with aclosing(inbox.follow(0)) as messages:
             async for message in messages:
                 source = message.source
-                is_unread = source.life != read_life or source.sequence > read_sequence
+                is_unread = source.life != read_incarnation or source.sequence > read_sequence
                 if is_unread and message.kind == "learner_joined":
                     missing.discard(message.sender)
                 if not missing:
@@ -336,7 +347,11 @@ class Cluster:
             self._standby_needed.set()
 
     async def _follow_tape(self, backends: Backends, progress: RunProgress) -> None:
-        """Applies each new event to `progress`, and shows what is worth a line."""
+        """Applies each new event to `progress`, and shows what is worth a line.
+
+        Besides events, those are a warning when retention begins to delete old states, changes in
+        the learners' parts of the batch, and advice for the script's author.
+        """
         loop = asyncio.get_running_loop()
         thinning = ThinningNotice(progress.state)
         async with aclosing(backends.tape.follow(progress.state.position)) as envelopes:
@@ -372,14 +387,15 @@ class Cluster:
                 )
             self._copies.raise_failure()
             self._snapshot.save_if_due(progress.folded)
-            if progress.lacks_syncer(loop.time()):  # a frozen one is not restarted
+            # A frozen leader never exits, so start a standby.
+            if progress.lacks_syncer(loop.time()):
                 self._standby_needed.set()
             if not self._round_opened.is_set():
                 progress.expected = self._expected_learners()
             self._machine.display.tick(progress)
             is_prompting = self._machine.display.is_prompting
             is_urgent = progress.starting or progress.state.closing or is_prompting
-            self.selector.may_doze = may_lag and not is_urgent
+            self.selector.may_doze = may_lag and not is_urgent  # then the idle loop wakes less
             limit_seconds = self._workload.idle_seconds_max(progress.state.closed is not None)
             if loop.time() - self._last_event_seconds > limit_seconds:
                 waiting = progress.waiting_text(loop.time())
@@ -414,14 +430,16 @@ class Cluster:
         syncers = [process.name for process in self._syncers]
         if progress and progress.state.closing and progress.state.closed is None:
             await supervisor.stop(syncers)
+        # A run that still trains needs a syncer to record that its learners leave.
         is_open = (not progress.state.closing) if progress else self._is_new_folder
         async with recording_leaves(self._nats, self._syncers[0] if is_open else None, supervisor):
             await self._workload.stop(progress)
         await supervisor.stop(syncers)
         await supervisor.stop([process.name for process in self._mergers])
+        # A stop signal may come after a script has created the run, but before we have seen it.
         may_have_unseen_run = self._copies is None and self._is_new_folder
         if may_have_unseen_run and stop_signal() is not None:
-            await self._open_if_created(backends)
+            await self._follow_if_created(backends)
             progress = self.progress
         if self._copies is not None:
             await self._copies.finish(must_be_whole=is_finished)
@@ -430,11 +448,11 @@ class Cluster:
                 async with asyncio.timeout(LAST_EVENTS_SECONDS_MAX):
                     last = await backends.tape.last()
                     async for envelope in read_events(backends.tape, last, progress.state.position):
-                        progress.apply(envelope, 0.0)
+                        progress.apply(envelope, now_seconds=0.0)
         if progress and self._snapshot:
             self._snapshot.save(progress.folded)
 
-    async def _open_if_created(self, backends: Backends) -> None:
+    async def _follow_if_created(self, backends: Backends) -> None:
         """Opens the run and starts the copies of its tape, if it exists.
 
         A script may have created the run, and trained, since the launcher last looked.
@@ -444,5 +462,5 @@ class Cluster:
         with suppress(Failure, TimeoutError):
             async with asyncio.timeout(LAST_EVENTS_SECONDS_MAX):
                 if await last_position(backends.tape):
-                    self.progress = await self._open(backends)
+                    self.progress = await self._read_progress(backends)
                     self._start_copies(backends)

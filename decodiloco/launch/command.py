@@ -30,10 +30,12 @@ def named_files(command: Sequence[str]) -> list[str]:
 
 
 def up_advice(argv: Sequence[str], folder: Path, run: str, command: Sequence[str]) -> str:
-    """How to continue or start anew, for a script that is not the one of the run in `folder`.
+    """Advice for a user whose script is not the one that began the run in `folder`.
 
-    `argv` is that of `up`.
+    It gives one command that continues that run anyway, and one that starts a new run beside it.
+    `argv` is the command line of `decodiloco up`.
     """
+    # The words between `up` and the `--` before the script's command.
     options = argv[argv.index("up") + 1 : -len(command) - 1] if "up" in argv else ()
     new_folder = free_name_beside(folder, run)
     new_options = [
@@ -60,7 +62,7 @@ def learner_advice(command: Sequence[str]) -> str:
 
 
 def _without_folder(options: Sequence[str], folder: Path) -> list[str]:
-    """Drops what belongs to the old run: its folder, its run.toml, and --restore."""
+    """The options of `up` without those that name the old run: folder, run.toml and --restore."""
     run_paths = folder, folder / "run.toml"
     kept: list[str] = []
     for word in options:

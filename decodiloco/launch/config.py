@@ -49,6 +49,7 @@ def hosted_config(config: Config, folder: Path) -> Config:
     """
     here = config.here
     nats = here.nats if "nats" in here.model_fields_set else EMBEDDED_NATS_URL
+    # An earlier start has written the path of the folder's key, operator.nk, to run.toml.
     is_own_key = here.nats_key is None or Path(here.nats_key).name == "operator.nk"
     is_own_server = urlsplit(nats).hostname in LOOPBACK_HOSTS and not here.nats_ca
     if not (is_own_server and is_own_key):
@@ -66,10 +67,10 @@ def folder_store(folder: Path) -> str:
 
 
 def with_learners(config: Config, learners: int, is_script: bool = False) -> Config:
-    """A new run's config with `learners_expected`, which sets the recipe and a script's parts.
+    """Sets `learners_expected` in a new run's config, if the run needs it and the user has not.
 
-    A config that gives a number of learners is left alone, and so is one of the built-in trainer
-    with outer rates.
+    That number decides the outer optimizer's "auto" rates, and how learners divide a script's work.
+    The built-in trainer with explicit rates does not need it.
     """
     run = config.run
     is_wanted = is_script or "auto" in (run.outer.lr, run.outer.momentum)
@@ -94,7 +95,7 @@ def explicit_settings(config: Config) -> dict[str, Any]:
 def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
     """The TOML lines of the table at `path`: its heading, its values, and then its tables."""
     plain = {key: value for key, value in table.items() if not isinstance(value, Mapping)}
-    needs_heading = bool(plain) or path[-1:] == ("lora",)  # that table counts even if it is empty
+    needs_heading = bool(plain) or path[-1:] == ("lora",)  # even an empty [lora] turns LoRA on
     if path and needs_heading:
         yield f"\n[{'.'.join(path)}]"
     for key, value in plain.items():

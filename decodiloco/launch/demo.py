@@ -91,7 +91,10 @@ def demo_config(options: DemoOptions) -> Config:
 def demo_tables(
     name: str, learners: int, steps: int, data: str | None, here: Mapping[str, str]
 ) -> dict[str, Any]:
-    """The tables of a demo's run.toml: a small decoder in six fragments, with H = 12."""
+    """The tables of a demo's run.toml: a small decoder, with frequent merges and short timeouts.
+
+    `steps` is the number of merges after which the run ends.
+    """
     training: dict[str, Any] = {
         "batch_sequences": 4,
         "evaluate_merges": 12,

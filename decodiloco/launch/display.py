@@ -78,8 +78,11 @@ class Display:
             self.note(shown)
 
     def event(self, event: Event, text: str, progress: RunProgress) -> None:
-        """Show an event of the tape that is worth a line."""
-        # A script prints its validations itself, and the progress line has the newest one.
+        """Shows an event of the tape as a line, and warns if a new learner overfills the store.
+
+        `text` describes the event for the log. A script's author is shown a simpler wording.
+        """
+        # The scripts of this command (`progress.own`) print their validations themselves.
         is_own_validation = isinstance(event, EvaluationReported) and event.speaker in progress.own
         is_reward = progress.state.config.evaluates_reward
         is_join = isinstance(event, LearnerJoined)
@@ -95,7 +98,11 @@ class Display:
 
     @contextmanager
     def showing(self) -> Iterator[None]:
-        """Switch a terminal to the screen; at the end, leave the last events on it."""
+        """While the block runs, shows the live status screen if the output is a terminal.
+
+        A user's script needs the terminal itself, so it gets no screen. Afterwards the screen is
+        erased, and its last events are printed as lines.
+        """
         is_terminal = self._console.is_terminal and not self._console.is_dumb_terminal
         if is_terminal and not self._is_for_script:
             self._live = Live(console=self._console, auto_refresh=False, transient=True)

@@ -27,11 +27,16 @@ class DozingSelector(selectors.DefaultSelector):
         return asyncio.SelectorEventLoop(self)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Waits for ready sockets. If none is ready soon, sleeps for one poll interval instead."""
+        """Waits for ready sockets, but lets an idle event loop wake less often.
+
+        If `may_doze` is set and nothing is ready soon, it sleeps for a whole poll interval,
+        ignoring `timeout`, and then returns all that has become ready. That saves CPU beside busy
+        learners.
+        """
         is_timer_near = timeout is not None and timeout <= DOZE_AFTER_SECONDS
         if not self.may_doze or is_timer_near:
             return super().select(timeout)
-        if ready := super().select(DOZE_AFTER_SECONDS):  # as the reply to a request
+        if ready := super().select(DOZE_AFTER_SECONDS):  # such as the reply to a request
             return ready
         time.sleep(SUPERVISOR_POLL_SECONDS)
         return super().select(0)

@@ -42,15 +42,16 @@ def check_finished_run(folder: Path, requested: Config) -> None:
 
 
 def is_replaceable(folder: Path, config: Config) -> bool:
-    """Whether the run was never created, or has its tape in this folder and merged nothing.
+    """Whether a new run may replace the folder's run, because no training would be lost.
 
-    A merge is stored before it is recorded, so a store with only version 0 proves it. An empty
-    store under a tape proves nothing: it may not be mounted.
+    That is so if the run was never created, or has its tape in this folder and merged nothing.
+    Merged weights are stored before the tape records them, so a store with only the initial weights
+    (version 0) proves that. An empty store under a tape proves nothing: it may not be mounted.
     """
     with _open(config) as store:
         if _is_of_another_folder(store, folder):
             return False
-        versions = prefixes_of(config.run.name)["global"]
+        versions = prefixes_of(config.run.name)["global"]  # the key prefix of the model's versions
         # A run that has trained shows it in its first keys, and may have millions more.
         if not all(map(_is_initial, store.keys_after(versions, "", FIRST_KEYS))):
             return False
@@ -69,18 +70,19 @@ def _is_initial(version_key: str) -> bool:
 
 def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None:
     """Move a replaceable run's tape and logs to a new subfolder, and delete its blobs."""
+    # Processes that a killed launcher has left may have merged since the caller's check.
     if stop_leftover_processes(folder) and not is_replaceable(folder, config):
         raise UsageError(f"folder {folder}: its run has just merged; choose another with --dir")
     candidates = (folder / f"untrained-{number}" for number in count(1))
-    kept = next(path for path in candidates if not path.exists())
+    backup = next(path for path in candidates if not path.exists())
     if holds_tape(folder):
         _delete_blobs(config)
-    with os_errors_as(TransientError, f"folder {kept}", "choose another with --dir"):
-        kept.mkdir()
+    with os_errors_as(TransientError, f"folder {backup}", "choose another with --dir"):
+        backup.mkdir()
         for name in ("run.tape", "nats", "logs", "summary.json", "run.toml"):
             if (folder / name).exists():
-                (folder / name).rename(kept / name)
-    note(f"the earlier run here merged nothing; starting over. Its logs are in {kept}")
+                (folder / name).rename(backup / name)
+    note(f"the earlier run here merged nothing; starting over. Its logs are in {backup}")
 
 
 def _is_of_another_folder(store: BlobStore, folder: Path) -> bool:

@@ -16,7 +16,9 @@ from decodiloco.process.launch import WEIGHTS_MARK
 def weights_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
     """The summary's values about whether the scripts ended with the same weights.
 
-    `done` has, by learner, the stages of each script that ended well.
+    `done` has, by learner, the words that its script reported before it ended well: "kept" if it
+    still had the run's final weights, or else "replaced" and each rank's digest of the new ones,
+    and "restored" if those may be a best model that it had evaluated.
     """
     # The digests of all ranks. A script that has kept the final weights has none.
     weights = {
@@ -34,7 +36,10 @@ def weights_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
 
 
 def weights_lines(summary: Mapping[str, Any]) -> list[str]:
-    """What the scripts did to the final model. Older summaries lack the keys."""
+    """The summary's lines about scripts that changed their model after the run's end.
+
+    The summary of an older release lacks these keys.
+    """
     if private := ", ".join(summary.get("private_weights", ())):
         return [
             f"WARNING: the scripts of {private} ended with different weights. Each changed its "

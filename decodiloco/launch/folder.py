@@ -44,11 +44,14 @@ class FolderInUse(UsageError):
 
 
 def is_run_folder(folder: Path) -> bool:
-    """Whether `up`, `demo` or `fork` has put a run here. Any one trace will do: users tidy up."""
+    """Whether `up`, `demo` or `fork` has put a run in this folder.
+
+    Any one of a run's files is enough, since a user may have deleted the others.
+    """
     try:
         if holds_tape(folder):
             return True
-        config = existing_config(folder)  # that of a project may lack `[here]`
+        config = existing_config(folder)  # raises for a user's own run.toml without `[here]`
         is_finished = (folder / "summary.json").is_file() and (folder / "run.tape").is_file()
         is_fork = config is not None and config.here.fork_of is not None
         return is_finished or is_fork or (folder / TEXT_ID_FILE).is_file()
@@ -73,7 +76,10 @@ def was_locked_by_up(folder: Path) -> bool:
 
 
 def folder_of_config(path: Path) -> Path | None:
-    """The run folder whose run.toml this is, unless the run has its tape in runs/NAME instead."""
+    """The run folder that has `path` as its run.toml; None if `path` is a user's own config.
+
+    It is a user's own also if its folder has no tape, while runs/NAME has the tape of its run.
+    """
     folder = path.parent
     if path.name != "run.toml" or not is_run_folder(folder):
         return None
@@ -140,7 +146,8 @@ def check_own_store(folder: Path) -> None:
         return
     if ours.run.name != theirs.run.name:
         return
-    has_same_server = ours.here.nats == theirs.here.nats != EMBEDDED_NATS_URL
+    is_embedded = ours.here.nats == EMBEDDED_NATS_URL  # then each folder starts its own server
+    has_same_server = ours.here.nats == theirs.here.nats and not is_embedded
     if ours.here.store == theirs.here.store:
         shared = ours.here.store
     elif has_same_server and not holds_tape(folder):
@@ -175,7 +182,11 @@ def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = N
 
 
 def _continuation_advice(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
-    """The commands that train on with the requested settings; none for another model or name."""
+    """Advice on how to go on with the `requested` settings, where the run has `opened` ones.
+
+    That is `decodiloco set` if a running run can change them, or else a fork. It is empty if the
+    model or the name differs.
+    """
     values = differing_values(requested, opened)
     if not values or any(key.startswith((*MODEL_KEYS, "name")) for key in values):
         return ""

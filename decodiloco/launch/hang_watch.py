@@ -44,8 +44,11 @@ class HangPolicy:
         has_example = self.longest_start_seconds > 0
         if not (has_example or self.has_run_ended):
             return None
+        # A delay that may be real work gets a longer limit, unless the run is already over.
         is_overdue = has_example and self.has_run_ended
-        return hang_limits(self.hang_seconds, self.longest_start_seconds, not is_overdue)
+        return hang_limits(
+            self.hang_seconds, self.longest_start_seconds, may_be_work=not is_overdue
+        )
 
 
 class Finding(NamedTuple):
@@ -61,25 +64,28 @@ class ScriptPauses:
     def __init__(self, policy: HangPolicy) -> None:
         self._policy = policy
         self._is_starting = True
-        self._touched = 0  # the stage file's time of modification, at the last look
-        self._seconds = 0.0  # of the present pause
-        self._verdict: Verdict = ""  # the last one on that pause
+        self._stage_mtime_ns = 0  # the stage file's time of modification, as last seen
+        self._silent_seconds = 0.0  # since the script last touched that file
+        self._verdict: Verdict = ""  # the last one in this silence
 
-    def look(self, stages: Counter[str], touched: int, elapsed_seconds: float) -> Finding | None:
-        """Adds the elapsed time to the present pause, and returns a new verdict on it, if any.
+    def advance(
+        self, stages: Counter[str], mtime_ns: int, elapsed_seconds: float
+    ) -> Finding | None:
+        """Adds the elapsed time to the script's silence, and says whether it now counts as a hang.
 
-        `touched` is the stage file's time of modification. Leave out time in which the script was
-        stopped.
+        A script shows that it is alive by touching the file with its `stages`; `mtime_ns` is that
+        file's time of modification. Each verdict (first a warning, then a restart) is returned only
+        once per silence. The caller leaves out time in which the script was stopped.
         """
-        self._seconds += counted_seconds(elapsed_seconds)
-        if touched != self._touched:
-            self._end_pause(touched)
+        self._silent_seconds += counted_seconds(elapsed_seconds)
+        if mtime_ns != self._stage_mtime_ns:
+            self._note_sign_of_life(mtime_ns)
         limits = self._limits(stages)
-        verdict = limits.verdict(self._seconds) if limits else ""
+        verdict = limits.verdict(self._silent_seconds) if limits else ""
         if limits is None or verdict in ("", self._verdict):
             return None
         self._verdict = verdict
-        age = format_age(self._seconds)
+        age = format_age(self._silent_seconds)
         if self._is_starting:
             what = f"it has not called `join` in {age}"
         else:
@@ -89,24 +95,29 @@ class ScriptPauses:
             return Finding(verdict, f"hangs: {what}; {advice}")
         return Finding(verdict, f"may hang: {what}; {limits.outlook}")
 
-    def _end_pause(self, touched: int) -> None:
-        """Starts a new pause. The first one ends in `join`, which creates the stage file."""
+    def _note_sign_of_life(self, mtime_ns: int) -> None:
+        """Restarts the count of silent seconds, since the script has touched its stage file.
+
+        Its first touch is in `decodiloco.join`, so the silence before it was its start-up time.
+        """
         if self._is_starting:
             policy = self._policy
-            policy.longest_start_seconds = max(policy.longest_start_seconds, self._seconds)
+            policy.longest_start_seconds = max(policy.longest_start_seconds, self._silent_seconds)
         self._is_starting = False
-        self._touched = touched
-        self._seconds = 0.0
+        self._stage_mtime_ns = mtime_ns
+        self._silent_seconds = 0.0
         self._verdict = ""
 
     def _limits(self, stages: Counter[str]) -> HangLimits | None:
-        """The limits for the present pause.
+        """How long the script may stay silent at present; None if there is no limit.
 
-        None within `join`, whose waits have their own limits, and in a script's last lines.
+        `stages` are the milestones that it has reported. It promises to touch its stage file only
+        from "watched" to "unwatched" or "finished". That leaves out `join`, whose waits have their
+        own limits, and the script's lines after the training.
         """
         if self._is_starting:
             return self._policy.start_limits()
         is_watch_over = stages["unwatched"] or stages["finished"]
         if stages["watched"] and not is_watch_over:
-            return hang_limits(self._policy.hang_seconds, 0.0, may_be_work=True)
+            return hang_limits(self._policy.hang_seconds, longest_seconds=0.0, may_be_work=True)
         return None

@@ -57,7 +57,7 @@ def invite(
     `planned` is the config of a run that has not started yet.
     """
     check_guest_name(name)
-    config, access = (planned, AccessFolder(folder)) if planned else _open(folder)
+    config, access = (planned, AccessFolder(folder)) if planned else _read_host_folder(folder)
     run = config.run
     here = config.here
     regions = run.regions if is_viewer else (here.region,)
@@ -82,7 +82,7 @@ def invite(
         seed=key.seed,
         **(store or _gateway_store(access, key)),
     )
-    is_live = asyncio.run(_apply(folder, config, key.path, is_valid=True))
+    is_live = asyncio.run(_reload_until_applied(folder, config, key.path, is_valid=True))
     _write(path, invitation.text())
     keys = "its existing keys" if is_known else "new keys"
     yield f"wrote {path} for {identity}, with {keys}; keep it secret"
@@ -143,7 +143,7 @@ def prepare_host(folder: Path, config: Config, listen: ListenAddress) -> None:
 
 def revoke(folder: Path, name: str) -> Iterator[str]:
     """Ends the name's connections and refuses its keys from now on. Yields lines to print."""
-    config, access = _open(folder)
+    config, access = _read_host_folder(folder)
     with access.changing():
         guests = {key.identity.id: key for key in access.guests()}
         earlier = [key.path for key in access.revoked() if key.identity.id == name]
@@ -154,7 +154,7 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
                 f"{', '.join(near) or 'none'}"
             )
         path = access.revoke(guests[name]) if name in guests else earlier[0]
-    asyncio.run(_apply(folder, config, str(path), is_valid=False))
+    asyncio.run(_reload_until_applied(folder, config, str(path), is_valid=False))
     yield f"the invitation of {name} to run {config.run.name} is revoked; merged work stays"
     still_inviting = (other for other, ids in _relatives(folder).items() if name in ids)
     if others := ", ".join(map(str, still_inviting)):
@@ -172,10 +172,13 @@ async def provision_guests(config: Config, access: AccessFolder) -> None:
             await provision_consumers(connection, key.identity)
 
 
-async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) -> bool:
-    """Reloads the server until it treats the key as it should. False if no server runs.
+async def _reload_until_applied(
+    folder: Path, config: Config, key_path: str, is_valid: bool
+) -> bool:
+    """Reloads the NATS server until it accepts the key if that `is_valid`, or else refuses it.
 
-    A new account gets JetStream only with a second reload.
+    Returns False if no server runs. One reload may not be enough: a new account gets JetStream only
+    with the second.
     """
     clock = asyncio.get_running_loop().time
     url = config.here.nats.partition("?")[0]
@@ -188,7 +191,7 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
                     await connection.tape(config.run.name).last()
                     await provision_guests(config, AccessFolder(folder))
                     return True
-        except StreamMissing:  # `up` creates the consumers after the opening
+        except StreamMissing:  # the key works, and `up` provisions it once the run is created
             return True
         except (PermissionDenied, ServerUnreachable) as error:
             if not is_valid and isinstance(error, PermissionDenied):
@@ -201,7 +204,7 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
     return False
 
 
-def _open(folder: Path) -> tuple[Config, AccessFolder]:
+def _read_host_folder(folder: Path) -> tuple[Config, AccessFolder]:
     """The folder's config and keys. Raises UsageError unless its run takes other machines."""
     config = existing_config(folder)
     access = AccessFolder(folder)

@@ -36,7 +36,7 @@ class LearnerView:
         self._display = display
         self._report: LearnerReport | None = None
         self._position = 0  # of the last record that was shown
-        self._part = ""  # as last shown
+        self._part = ""  # the learner's part of the script's batch, as last shown
         self._has_explained_lag = False
         self._merge_rate = TokenRate()
         self._token_rate = TokenRate()
@@ -45,10 +45,10 @@ class LearnerView:
     async def follow(self) -> None:
         """Keeps showing the learner's progress, until cancelled."""
         while True:
-            self.look()
+            self.refresh()
             await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Shows the events that are new, and now and then a progress line."""
         self._show_news()
         self._show_progress()
@@ -75,9 +75,10 @@ class LearnerView:
             self._display.note(f"learner {self._learner} takes {report.part}")
 
     def _show_event(self, event: Event, report: LearnerReport) -> None:
-        """Shows an event. Of an evaluation it only explains, once, why the result may lag.
+        """Shows an event of the run as a line, unless it is an evaluation.
 
-        The script prints its own validations, and the progress line has the run's newest.
+        The script prints its evaluations itself. Here they get only one explanation, while the run
+        is open (has no final digest), of why an early result can be worse than the script's alone.
         """
         if not isinstance(event, EvaluationReported):
             text = event_text(event)
@@ -103,7 +104,7 @@ class LearnerView:
         left = seconds_left(end, (report.merges, report.tokens), (merge_rate, token_rate))
         is_silent = not report.has_left and time.time() > report.expiry_seconds
         state = "silent" if is_silent else _state_text(report)
-        is_moving = not (is_silent or report.digest)
+        is_moving = not (is_silent or report.digest)  # only a closed run has a digest
         self._display.note(_status_line(self._learner, report, state, left if is_moving else None))
 
 
@@ -116,12 +117,12 @@ def _status_line(learner: str, report: LearnerReport, state: str, left: float | 
 
 def _summary_lines(learner: str, report: LearnerReport) -> list[str]:
     """How the run ended for this learner, what it trained, and the last validation."""
-    if report.digest:
+    if report.digest:  # of the final model, so the run is closed
         lines = [f"run {report.run} has finished after {report.merges} merges"]
     else:
         lines = [f"this learner has left run {report.run} before its end"]
     if report.own_tokens:
-        # Rounded to the nearest, since a run's tokens are an estimate.
+        # `whole_percent` rounds down. Add half a percent, since a run's tokens are an estimate.
         percent = min(100, whole_percent(report.own_tokens / report.tokens + 0.005))
         lines.append(
             f"learner {learner} trained the script to step {report.step}, on {percent} % of the "
@@ -131,7 +132,7 @@ def _summary_lines(learner: str, report: LearnerReport) -> list[str]:
         lines.append(f"learner {learner} trained no step")
     if report.loss is not None:
         name = "score" if report.is_score else "loss"
-        value = -report.loss if report.is_score else report.loss
+        value = -report.loss if report.is_score else report.loss  # a score is stored negated
         lines.append(f"validation {name} of the merged model: {value:.3f} {report.loss_place}")
     if report.digest:
         lines.append(f"the run's final model: {report.digest[:16]}")

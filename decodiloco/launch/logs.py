@@ -52,7 +52,10 @@ class LogReader:
         return lines
 
     def read(self) -> bytes:
-        """The bytes appended since the last call. Of too many, only the last, behind a note."""
+        """Returns the bytes that were appended to the log since the last call.
+
+        If they are too many, it returns only the last ones, behind a line that says so.
+        """
         with suppress(OSError):
             size = self._path.stat().st_size
             if size == self._offset:
@@ -100,8 +103,8 @@ class ScriptOutput:
         self._shows_info = shows_info
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
         self._screen = Screen()
-        self._previous = ""
-        self._unread = ""  # what has followed the line of `take_echo`
+        self._previous = ""  # the line before the one that is being made readable
+        self._unread = ""  # output that `take_echo` has read, but not returned
         self._shown_bars: list[str] = []
         self._next_bar_seconds = float("-inf")
 
@@ -113,7 +116,8 @@ class ScriptOutput:
     def new_lines(self, now_seconds: float | None, has_ended: bool = False) -> Iterator[str]:
         """The lines that the script has finished since the last call.
 
-        Given the time, a bar becomes a line every few seconds, for a caller that cannot draw.
+        A caller that cannot redraw progress bars passes `now_seconds`, and then also gets the bars
+        as ordinary lines every few seconds.
         """
         lines = self._screen.feed(self._read())
         if has_ended:
@@ -142,7 +146,10 @@ class ScriptOutput:
         return text
 
     def _readable(self, line: str) -> str:
-        """A line of the log as the user sees it; empty if it is hidden."""
+        """Turns a line of the log into what the user sees; empty if it is hidden.
+
+        The script's own lines pass. Our JSON entries become text, unless they are details.
+        """
         previous = self._previous
         self._previous = line
         if _own_warning(previous) and line.startswith("  "):  # Python adds a line of source
@@ -151,7 +158,7 @@ class ScriptOutput:
         if entry is None:
             warning = _own_warning(line)
             return sanitize(SHOWN_WARNING + warning if warning else line)
-        # A host shows the state of its run itself, and knows that it has started a syncer.
+        # Entries about the state of the run count as info, since a host shows that state itself.
         is_about_run = "problem" in entry or entry.get("waits_for") in ("syncer", "tape")
         is_info = entry["level"] == "info" or is_about_run
         if is_info and not self._shows_info:
@@ -189,10 +196,10 @@ def _listed_names(entry: Entry) -> str:
     return f": {names}{more}" if names else ""
 
 
-async def keep_noting(logs: Sequence[Path], note: Callable[[str], None]) -> None:
-    """Shows why processes get no training text, which only their logs say. Until cancelled.
+async def show_text_problems(logs: Sequence[Path], note: Callable[[str], None]) -> None:
+    """Follows these logs until cancelled, and shows their entries about the training text.
 
-    An entry that repeats the last one is left out.
+    Only a process's log says why it gets no text. An entry that repeats the last one is left out.
     """
     readers = [*map(LogReader, logs)]
     last = ""

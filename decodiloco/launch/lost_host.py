@@ -37,9 +37,9 @@ assert OLD_HOST_SECONDS > 2 * ARCHIVE_AGE_SECONDS
 
 
 async def refuse_lost_tape(backends: Backends, can_restore: bool) -> None:
-    """Raises TapeLost if the tape is empty although the store has its run, or TapeBehind.
+    """Raises if the NATS server has lost all (TapeLost) or part (TapeBehind) of the run's tape.
 
-    `can_restore` offers --restore: for a command that has it, on a host that is new to the run.
+    With `can_restore`, and an archive of the tape in the store, the error suggests `up --restore`.
     """
     try:
         await check_tape(backends, may_read_archive=True)
@@ -67,7 +67,7 @@ async def restore_lost_tape(
         await _check_old_host_is_gone(backends.store, run, note)
     note(f"restoring run {run} from {backends.store.url}")
     for line in await _run_restore(folder, supervisor):
-        if "`decodiloco up`" not in line:  # its advice is what happens next
+        if "`decodiloco up`" not in line:  # drop the advice to run `up`, which is running
             note(line)
     access = AccessFolder(folder)
     if access.exists() and not access.guests():

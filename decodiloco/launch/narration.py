@@ -54,6 +54,7 @@ def event_text(event: Event, is_reward: bool = False, run_step: int = 0) -> str:
     described = describe(event)
     match event:
         case LearnerJoined(fingerprint=fingerprint) if fingerprint == STAND_IN:
+            # The launcher has sent this join, for a learner that failed before its own.
             return ""
         case LearnerJoined():
             return _join_text(event, run_step)
@@ -74,6 +75,7 @@ def event_text(event: Event, is_reward: bool = False, run_step: int = 0) -> str:
         case SettingsChanged():
             return _change_text(event)
         case SyncerTookOver(syncer=syncer, fence=fence):
+            # The fence counts the run's leaders, and the first one is no news.
             return f"{syncer} has taken over the merging" if fence > 1 else ""
         case RunClosing():
             return "the run is ending; merging the last updates"
@@ -81,7 +83,10 @@ def event_text(event: Event, is_reward: bool = False, run_step: int = 0) -> str:
 
 
 def status_line(report: StatusReport, is_reward: bool = False) -> str:
-    """Progress, validation loss and each learner's step. Tokens may be images, so none is named."""
+    """One line with the run's progress, its validation loss, and each learner's step and state.
+
+    It names no tokens, since a script may train on other data, such as images.
+    """
     parts = [done_text(report["progress"], report["step"], report["seconds_left"])]
     loss = report["loss_last"]
     if loss is not None:
@@ -91,6 +96,7 @@ def status_line(report: StatusReport, is_reward: bool = False) -> str:
         parts.append(learner_text(learner["learner"], shown_step(learner) or 0, state))
     if not report["learners"]:
         parts.append("no learner has joined yet")
+    # The fence counts the syncers that have led the run.
     has_led = report["fence"] and not report["is_starting"]
     if has_led and not report["leader"]:
         parts.append("no syncer is merging; learners keep training")
@@ -98,9 +104,10 @@ def status_line(report: StatusReport, is_reward: bool = False) -> str:
 
 
 def lag_text(evaluation: EvaluationReported, run_step: int, run_tokens: int) -> str:
-    """Why a result may be worse than the script's alone; empty if its merge was recent.
+    """Explains that an evaluation saw a merged model that was behind; empty if it was not.
 
-    The run's step and tokens, at any one time, tell the tokens of a step.
+    The evaluated model had `evaluation.tokens`. The ratio of `run_step` to `run_tokens` turns those
+    into a step of the script, which is compared with the step at which it evaluated.
     """
     if not (evaluation.global_step and run_step and run_tokens):
         return ""
@@ -155,7 +162,8 @@ def _join_text(join: LearnerJoined, run_step: int) -> str:
     A join does not tell the script's step: the learner chooses it afterwards, near the run's.
     """
     text = f"learner {join.learner} {'resumed' if join.learner_step else 'joined'}"
-    if join.learner_step and join.moments.source == "zero":
+    has_fresh_optimizer = join.moments.source == "zero"  # no Adam moments were restored
+    if join.learner_step and has_fresh_optimizer:
         text += " with a fresh optimizer state"
     is_late = join.learner_step or join.run_tokens
     return f"{text}; the run is at step {run_step}" if is_late and run_step else text
@@ -176,9 +184,10 @@ def _change_text(change: SettingsChanged) -> str:
 
     The syncer sees how long updates take, but not whether network or CPU is the cause.
     """
-    if change.said:  # only a message has a sequence number, so this is an operator's
+    is_by_operator = bool(change.said)  # a sequence number, which the syncer's own events lack
+    if is_by_operator:
         return f"changed: {change_text(shown_values(change), change.speaker, change.reason)}"
     values = explained(change_text(shown_values(change), "", ""))
-    if change.reason.startswith("the lines have room"):  # a stored text, which never changes
+    if change.reason.startswith("the lines have room"):  # stored words for spare bandwidth
         return f"updates arrive in time again, so the run now has {values}"
     return f"updates arrive late (slow network or busy CPU), so the run sends less: {values}"

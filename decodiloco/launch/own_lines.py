@@ -42,14 +42,15 @@ MISSING_GUARD_SIGNS = ("finished its bootstrapping phase", "runs the script agai
 
 
 def late_failure_text(failure: str, own: Counter[str], main: Counter[str]) -> str:
-    """The warning for a further learner that failed with the final model.
+    """The warning for a learner whose script failed after the training, unlike the main one's.
 
-    `own` and `main` are the stages of its script and of the main learner's.
+    `own` and `main` are the words that the two scripts have reported, among them their working
+    folders. The advice depends on whether those differ.
     """
-    are_apart = _marked(own, FOLDER_MARK) != _marked(main, FOLDER_MARK)
+    has_other_folder = _marked(own, FOLDER_MARK) != _marked(main, FOLDER_MARK)
     return (
         f"{failure}. The training is complete, and the main learner's script ended well. "
-        f"{OTHER_FOLDER if are_apart else AFTER_TRAINING}"
+        f"{OTHER_FOLDER if has_other_folder else AFTER_TRAINING}"
     )
 
 
@@ -63,7 +64,8 @@ def empty_loop_text(learner: str, is_main: bool) -> str:
 def last_lines_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
     """The summary's value for how long each script ran after its training.
 
-    `done` has, by learner, the stages of each script that ended well.
+    `done` has, by learner, the words that its script reported before it ended well. Each rank
+    reports these seconds behind LAST_LINES_MARK, and the slowest counts.
     """
     seconds = {
         id_: max(map(float, marks))

@@ -102,6 +102,7 @@ def _find_gpus(setting: str) -> _Gpus:
     if not devices:
         return _Gpus([], [])
     variables = [VISIBLE_XPUS] if devices[0].type == "xpu" else _cuda_variables()
+    # torch numbers only the visible GPUs, so its numbers index this list, if one is set.
     visible = os.environ.get(variables[0], os.environ.get(variables[-1], ""))
     if not visible:
         return _Gpus(variables, [str(device.index) for device in devices])
@@ -136,13 +137,17 @@ class GpuWatch:
         # By GPU, the first learner that was seen on it, and the GPUs that this one was given.
         self._first_users: dict[str, tuple[str, str | None]] = {}
 
-    def look(self, learner: str, variables: Mapping[str, str], stages: Iterable[str]) -> None:
-        """Warns if a learner's stages name a GPU that its `variables` do not give it."""
+    def check(self, learner: str, variables: Mapping[str, str], stages: Iterable[str]) -> None:
+        """Warns if a learner trains on another learner's GPU, or on any GPU despite "cpu".
+
+        `variables` are the environment that assigns its GPUs. `stages` are the words that its
+        script has reported, among which each rank names the GPU that it really uses.
+        """
         given = _gpus_in(variables)
         is_for_cpu = given == ""
-        for gpu in (stage for stage in stages if stage.startswith(GPU_MARK)):
+        for gpu in (word for word in stages if word.startswith(GPU_MARK)):
             first, given_to_first = self._first_users.setdefault(gpu, (learner, given))
-            # With too few GPUs, `share_gpus` has warned.
+            # With too few GPUs the launcher gives two learners the same, and has warned of that.
             is_shared_on_purpose = bool(given) and given == given_to_first
             if not is_for_cpu and (first == learner or is_shared_on_purpose):
                 continue

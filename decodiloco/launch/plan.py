@@ -35,7 +35,11 @@ class ClusterSize:
     shows_only_main: bool = False  # of the output of a user's command
 
     def __post_init__(self) -> None:
-        """Raises ConfigInvalid for a number that one machine does not run."""
+        """Raises ConfigInvalid for a number of processes that one machine does not run.
+
+        The functions that make the ids do the checking. Only a host that listens for other machines
+        may have no learners.
+        """
         if self.learners or not self.listen:
             learner_ids(self.learners_max)
         syncer_ids(self.syncers)

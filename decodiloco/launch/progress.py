@@ -66,23 +66,23 @@ class RunProgress:
     def __init__(self, opening: Opening, earlier: FoldedTape | None = None) -> None:
         self.folded = earlier or FoldedTape.empty(opening)
         self.view = self.folded.view
-        self.kept = self.folded.kept
+        self.kept = self.folded.kept  # the merges whose model the store still has
         self.leader: str | None = None
         self.expected: Sequence[str] = ()  # learners that were started or invited
         self.own: Sequence[str] = ()  # learners that this command runs, and whose output it shows
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
         self.hung: Sequence[str] = ()  # own learners whose script was ended for a hang
-        # By own learner, the stages of each script that has ended well.
+        # By own learner whose script has ended well, the milestones that it has reported.
         self.ended_scripts: Mapping[str, Counter[str]] = {}
         self._has_metrics = False  # a script has results besides the one that decides
         self._evaluation: EvaluationReported | None = None  # the newest event, if it is one
         self._advised: set[str] = set()  # the topics of `new_advice` that were shown
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
-        self.all_kept = False  # each own script had the final weights at its exit, on some rank
-        self.has_second_training = False  # the command went on to one, which was refused
+        self.all_kept = False  # each own script still had the final weights at its exit
+        self.has_second_training = False  # the command tried to train again, and was refused
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
-        self.missed_faults = 0  # planned ones that have not happened, so far
-        self.late_faults = 0  # by more than a cycle
+        self.missed_faults = 0  # planned faults that have not happened, so far
+        self.late_faults = 0  # those that came more than one merge of each fragment late
         self.unreported_steps = 0  # of killed learners, which only their heartbeats have shown
         self.outages: list[LeaderOutage] = []
         self._silent_seconds = faded_seconds(opening.run.times)
@@ -90,7 +90,7 @@ class RunProgress:
         self._syncer_heartbeats: dict[str, _Heard] = {}
         self._syncer_heard_seconds: float | None = None
         self._applied_seconds = 0.0
-        self.parts: dict[str, BatchPart] = {}  # by learner, as last shown
+        self.parts: dict[str, BatchPart] = {}  # each learner's part of the batch, as last shown
         self._killed: set[str] = set()
 
     @property
@@ -171,7 +171,10 @@ class RunProgress:
         return part_lines(changed)
 
     def new_advice(self) -> list[str]:
-        """Lines that a script's author gets once, as soon as they apply. Call `new_parts` first."""
+        """Returns advice for the script's author that has just begun to apply, once per topic.
+
+        It reads how the learners divide the batch, which `new_parts` updates; so call that first.
+        """
         advice = {}
         is_divided = any(part.divides_steps for part in self.parts.values())
         if is_divided and not self.state.config.script.has_average:
@@ -192,9 +195,9 @@ class RunProgress:
         return lines
 
     def _lag_text(self) -> str:
-        """Why the newest event, if it is an evaluation, may be worse than the script's alone.
+        """Explains that the newest event evaluated a merged model that was behind the learners.
 
-        Empty for a closing run, whose steps jump to their end.
+        Empty if it is no such evaluation, and for a closing run, whose steps jump to their end.
         """
         if self._evaluation is None or self.state.closing:
             return ""
@@ -223,7 +226,11 @@ class RunProgress:
         return is_silent and (self.state.closed is None or bool(self.live_learners))
 
     def record_kill(self, target: str, now_seconds: float) -> None:
-        """Record that this process was killed just now."""
+        """Notes that an injected fault has just killed this syncer or learner.
+
+        The leader's kill begins an outage. A learner loses the steps that its last heartbeat had
+        shown, but the tape had not.
+        """
         if target == self.leader:
             self.leader = None
             self.outages.append(LeaderOutage(target, now_seconds))
@@ -304,7 +311,8 @@ class RunProgress:
             self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low_shares
         )
         expected = ["no_quorum"] if self.starting else []
-        if self.starting and not self.view.activity.term_merges:  # of a round from the last start
+        # Until the present leader has merged, a stalled round is one left by the last start.
+        if self.starting and not self.view.activity.term_merges:
             expected.append("round_stalled")
         return [problem for problem in found if problem.kind not in expected]
 
@@ -315,7 +323,7 @@ class RunProgress:
         if learner in self.starting:
             return "starting"
         if self.state.learners[learner].status == "left":
-            return self.view.departures[learner].reason.replace("asked", "stopped")
+            return self.view.departures[learner].reason.replace("asked", "stopped")  # asked to stop
         if learner in self._killed:
             return "killed"
         has_just_joined = reported == "silent" and learner not in self._heartbeats

@@ -29,7 +29,7 @@ def script_tables(
     """
     if folder is not None:
         existing = existing_config(folder)
-        if existing and existing.here.fork_of:  # no script can give a fork's settings again
+        if existing and existing.here.fork_of:  # only its run.toml has a fork's settings
             return read_tables(folder / "run.toml")
         name = existing.run.name if existing else _as_name(folder.resolve().name)
     else:
@@ -72,7 +72,8 @@ def _is_free(folder: Path) -> bool:
         return True
     is_running = (folder / "processes.json").exists()
     is_finished = (folder / "summary.json").exists()
-    if command_suffix(folder) and not (is_running or is_finished):
+    has_script = bool(command_suffix(folder))
+    if has_script and not (is_running or is_finished):
         with suppress(Failure):
             existing = existing_config(folder)
             return existing is None or is_replaceable(folder, existing)

@@ -10,6 +10,9 @@ import re
 
 COLUMNS_MAX = 64 * 1024
 TAB_COLUMNS = 8
+CODE_CHARACTERS_MAX = 40  # at the end of a text, in which a cut-off escape code is looked for
+BAR_CHARACTERS_MAX = 500  # at the end of a row, in which a bar of tqdm is looked for
+CODE_DIGITS_MAX = 4  # of the number in an escape code
 
 _CONTROL = re.compile(r"([\r\n\b\t]|\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\a\x1b\n]*(?:\a|\x1b\\))")
 _BEGUN_CODE = re.compile(r"\x1b(\[[0-?]{0,32})?\Z")
@@ -20,29 +23,34 @@ class Screen:
     """The rows that the script may still write to."""
 
     def __init__(self) -> None:
-        self.rows = [""]
-        self.is_redrawn = False  # the script has moved back within these rows, so they are bars
+        self.rows = [""]  # the terminal's rows that the script may still overwrite
+        self.is_redrawn = False  # the cursor has moved back in `rows`, as for a progress bar
         self._row = 0
         self._column = 0
-        self._begun_code = ""  # the next text completes it
-        # rich erases its rows from the last one up, and leaves the cursor below the new ones.
+        self._begun_code = ""  # an escape code that was cut off; the next text completes it
+        # The library rich redraws by erasing its rows from the last one up. Their number tells
+        # how many rows above the cursor it will draw again.
         self._erased_rows = 0
         self._is_erasing = False
 
     def feed(self, text: str) -> list[str]:
-        """Takes more output, and returns the lines that it finishes."""
+        """Takes more of a script's terminal output, and returns the lines that are now final.
+
+        Rows that the script will draw again, as those of progress bars, stay in `rows`.
+        """
         text = self._begun_code + text
-        begun = _BEGUN_CODE.search(text[-40:])
+        begun = _BEGUN_CODE.search(text[-CODE_CHARACTERS_MAX:])
         self._begun_code = begun[0] if begun else ""
         for number, part in enumerate(_CONTROL.split(text.removesuffix(self._begun_code))):
             if number % 2:  # `split` puts the codes between the texts
                 self._control(part)
             elif part:
                 self._write(part)
-        return self._take(max(0, self._row - self._open_rows_above()))
+        finished_rows = max(0, self._row - self._open_rows_above())
+        return self._take_finished(finished_rows)
 
     def finish(self) -> list[str]:
-        """Returns all rows, and begins anew."""
+        """Returns all remaining rows as final lines, and resets the screen to be empty."""
         rows = self.rows
         self.rows = [""]
         self.is_redrawn = False
@@ -52,15 +60,19 @@ class Screen:
         return rows
 
     def _open_rows_above(self) -> int:
-        """How many rows above the cursor the script will draw again."""
+        """How many rows above the cursor belong to progress bars that will be drawn again.
+
+        The library rich draws as many rows again as it has erased. tqdm leaves an unfinished bar in
+        the row above while it draws a nested one, and then goes back to it.
+        """
         if not self.rows[self._row]:
             self._erased_rows = 0
         elif self._erased_rows or not self.is_redrawn:
             return self._erased_rows
-        above = self.rows[self._row - 1][-500:] if self._row else ""
-        return 1 if _UNFINISHED_TQDM.search(above) else 0  # tqdm draws a second bar, and goes back
+        above = self.rows[self._row - 1][-BAR_CHARACTERS_MAX:] if self._row else ""
+        return 1 if _UNFINISHED_TQDM.search(above) else 0
 
-    def _take(self, count: int) -> list[str]:
+    def _take_finished(self, count: int) -> list[str]:
         lines = self.rows[:count]
         del self.rows[:count]
         self._row -= count
@@ -79,6 +91,7 @@ class Screen:
         if code == "\n":
             self._move_down(1)
             self._column = 0
+            # A newline below the last redrawn row ends the progress bars.
             is_within_bars = self._row < len(self.rows) - 1 or self._erased_rows > 0
             self.is_redrawn &= is_within_bars
         elif code == "\t":
@@ -86,9 +99,9 @@ class Screen:
         elif code in "\r\b":
             self._column = 0 if code == "\r" else max(0, self._column - 1)
             self.is_redrawn = True
-        elif code[1] == "[":
+        elif code[1] == "[":  # ESC [ digits letter; other escape codes are dropped
             digits = code[2:-1]
-            self._command(code[-1], int(digits[:4]) if digits.isdigit() else 0)
+            self._command(code[-1], int(digits[:CODE_DIGITS_MAX]) if digits.isdigit() else 0)
 
     def _command(self, letter: str, number: int) -> None:
         """Carries out the code `ESC [ number letter`."""
@@ -105,7 +118,7 @@ class Screen:
             self.rows[self._row :] = [self.rows[self._row][: self._column]]
         if letter in "EFG":  # G goes to a column
             self._column = count - 1 if letter == "G" else 0
-        self.is_redrawn |= letter in "ADFG"
+        self.is_redrawn |= letter in "ADFG"  # these can move the cursor back
 
     def _erase_in_row(self, mode: int) -> None:
         """Erases the row up to the cursor in mode 1, all of it in mode 2, or else its rest."""

@@ -43,6 +43,7 @@ from decodiloco.process.signals import STOP_SIGNALS, stop_signal
 from streams.errors import Failure, UsageError
 
 JOIN_POLL_SECONDS = 0.05  # for the first script to join, or for a user's keys; then: another look
+MAIN_ROLE = ""  # the `Launch.role` of the main learner; each further one is a "sibling"
 MAIN_IS_DOWN = (
     "no script here has `session.is_main` until the main learner is back, so its files may miss "
     "the best model; `decodiloco export RUN --best -o best` writes that"
@@ -65,11 +66,15 @@ Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 
 
 def ending_of(status: int, stages: Counter[str]) -> Ending:
-    """Classifies an attempt's end by its exit code.
+    """Classifies how one start of a script ended, which decides whether it is restarted.
 
-    `stages` has the number of ranks that reached each stage.
+    `status` is its exit code. `stages` counts the ranks that reported each milestone, such as
+    "joined" the run or "finished" with the final model. The results are: done (ended well),
+    interrupted (a restart may help), unjoined (never called `join`), early (failed in its first
+    steps), final (no restart helps) and late (failed after the training).
     """
-    if stages["repeated"]:  # the exit code is that of the refused training, or a shell hides it
+    # The command began a second training, which was refused. Its exit code says nothing.
+    if stages["repeated"]:
         return "done" if stages["finished"] else "final"
     if stages["preempted"]:  # Lightning then exits with 0
         return "interrupted"
@@ -77,14 +82,16 @@ def ending_of(status: int, stages: Counter[str]) -> Ending:
         return "interrupted"
     if not status:
         return "done" if stages["joined"] or stages["finished"] else "unjoined"
-    if stages["refused"] or stages["debugged"]:
+    if stages["refused"] or stages["debugged"]:  # a usage error, or the user quit a debugger
         return "final"
     if status in (-signal.SIGKILL, 128 + signal.SIGKILL):  # a shell adds 128
         return "interrupted"
     if stages["finished"]:
         return "late"
+    # Several ranks have trained, and not all of them have left the run: one has died.
     has_lost_rank = stages["stepped"] > max(1, stages["left"])
-    return "interrupted" if stages["steady"] or has_lost_rank else "early"
+    has_trained_a_while = stages["steady"]
+    return "interrupted" if has_trained_a_while or has_lost_rank else "early"
 
 
 def is_lone_torchrun(command: Sequence[str]) -> bool:
@@ -102,7 +109,11 @@ def is_lone_torchrun(command: Sequence[str]) -> bool:
 def script_process(
     command: Sequence[str], launch: Launch, folder: Path, variables: Mapping[str, str]
 ) -> ProcessSpec:
-    """One learner, whose log and stage file are in `folder`."""
+    """Describes the process that runs the user's `command` as one learner.
+
+    `launch` reaches the script as environment variables. It names a stage file beside the log in
+    `folder`, in which the script reports how far it has got.
+    """
     name = f"learner-{launch.learner}"
     launch = replace(launch, stage_file=str(folder.resolve() / "logs" / f"{name}.stage"))
     launch = replace(launch, files=shlex.join(named_files(command)))
@@ -135,14 +146,14 @@ class ScriptLearners:
     ) -> None:
         self.given_up: dict[str, Failure] = {}  # by id, the reason
         self.hung: set[str] = set()  # ids whose script was ended for a hang
-        self.done: dict[str, Counter[str]] = {}  # by id, the stages of a script that ended well
+        self.done: dict[str, Counter[str]] = {}  # by id, what a script that ended well reported
         # Further learners whose own lines failed although the main learner's did not.
         self.failed_before_join: set[str] = set()
         self.failed_after_training: dict[str, str] = {}  # by id, the reason and the remedy
         self.joined_after_end: dict[str, str] = {}  # by id, what that means for its script
         self.main_lock: MainLock | None = None  # shared with other launchers in this folder
-        self.shows_only_main = False  # and of further learners only the errors
-        self.has_trained_earlier = False  # then the others are tried if the first one fails
+        self.shows_only_main = False  # then the other learners show only their errors
+        self.has_trained_earlier = False  # in an earlier start, so the script is known to work
         # Gets the id of each learner that fails although the script trains.
         self.on_failure: Callable[[str], Awaitable[None]] | None = None
         # Closes the run when the main learner's script has stopped. A guest has none.
@@ -151,19 +162,21 @@ class ScriptLearners:
         self._learners = list(learners)
         self._attempts: dict[str, Attempt] = {}  # by id, those that have not been seen to end
         self._supervisor = supervisor
-        # Of the main learner's script, once that has had the chance to save its results.
+        # The milestones of the main learner's script, once it has had the chance to save results.
         self._main_stages: Counter[str] | None = None
         self._display = display
         self._shows_info = shows_info
         self._lacks_guard = False  # a worker process has run the script's training again
         self._changes = ChangeNotifier()
         self._gpus = GpuWatch(display.note)
-        self._first_alone = True  # until it has joined
-        self._was_first_killed = False  # before its join
+        self._waits_for_first = True  # the others wait until the first learner has joined
+        self._was_first_killed = False  # the first learner was killed before its join
         self._gate: StartGate | None = None  # with several learners, from `run` on
         self._starts_early = False  # the others start beside the first, and wait at the gate
         self._has_stepped = False  # some learner has survived its first step
-        self._has_trained = False  # some learner has taken H steps, or all that the run needed
+        self._has_trained = (
+            False  # some learner has taken `inner_steps` steps, or all that the run needed
+        )
         self._has_finished = False  # some learner has the final model
         self._may_yet_train = {spec.id for spec in learners}  # ids not known to fail or be done
         self._joined: set[str] = set()  # ids whose script has got past `join` in some attempt
@@ -172,13 +185,17 @@ class ScriptLearners:
 
     def start_all(self) -> None:
         """Lets the others go on, whatever the first has done."""
-        if self._first_alone and self._gate is not None:
+        if self._waits_for_first and self._gate is not None:
             self._gate.open()
-        self._first_alone = False
+        self._waits_for_first = False
         self._changes.notify()
 
     async def run(self) -> None:
         """Runs the scripts until all have ended or are given up.
+
+        The first learner is the main one, which saves the script's files; the others are its
+        siblings. They wait until it has joined: at a gate within their script if that is possible,
+        or else before their start.
 
         Raises for a script that does not train at all. Also raises if the main learner fails with
         the final model, but only when the others have ended.
@@ -187,14 +204,14 @@ class ScriptLearners:
             self._display.note("another learner in this folder is the main one (`session.is_main`)")
             self._learners[0] = _in_role(self._learners[0], "sibling")
         held = {spec.id for spec in self._learners if self._supervisor.is_held(spec.name)}
-        self._may_yet_train -= held  # they join only if the others train
+        self._may_yet_train -= held  # a planned fault keeps them out until the others train
         if self._learners[0].id in held:
             self.start_all()
         if len(self._learners) > 1:
             first = self._learners[0]
             logs = self._supervisor.log_path(first).parent.resolve()
             self._gate = StartGate(first.arguments, logs)
-            self._starts_early = self._first_alone and self._gate.shut()
+            self._starts_early = self._waits_for_first and self._gate.shut()
         async with asyncio.TaskGroup() as group:
             for spec in self._learners:
                 group.create_task(self._keep_running(spec))
@@ -219,7 +236,8 @@ class ScriptLearners:
         seconds = SIGKILL_SECONDS if is_prompting else SIGTERM_SECONDS
         is_interrupted = stop_signal() == signal.SIGINT
         names = [spec.name for spec in self._learners]
-        if self._first_alone:  # the others have nothing to save, and would repeat its last words
+        # Waiting learners have nothing to save, and would only repeat the first one's output.
+        if self._waits_for_first:
             for spec in self._learners[1:]:
                 if waiting := self._attempts.pop(spec.id, None):
                     waiting.kill()
@@ -235,18 +253,23 @@ class ScriptLearners:
             self._gate.open()
 
     def _start_all_if_loaded(self, stages_of_first: Counter[str]) -> None:
-        """Lets the others go on after the first learner was killed, once the data is prepared.
+        """Stops the other learners' wait for a first learner that was killed before it joined.
 
-        That is known when the first one, or all the others, have reached `join`.
+        They wait so that only one script downloads and prepares the data. That is known to be done
+        when the first one, or all the others, have reported that they are "joining" the run.
         """
-        if not (self._first_alone and self._was_first_killed):
+        if not (self._waits_for_first and self._was_first_killed):
             return
         others = (Launch.read(dict(spec.variables)) for spec in self._learners[1:])
         if stages_of_first["joining"] or all(launch.stages()["joining"] for launch in others):
             self.start_all()
 
     async def _replace_main(self) -> None:
-        """If the main learner is gone, a sibling runs again in its role, and saves its files."""
+        """Lets another learner save the script's files, if the main one has not ended well.
+
+        A script saves its files only as the main learner. So one that has "finished" with the final
+        model, or else one that has "stopped" early, is run again in that role.
+        """
         ids = self.done_with("finished")
         if not ids and self._learners[0].id in self.given_up:
             ids = self.done_with("stopped")  # the run is open, since a sibling cannot stop it
@@ -260,12 +283,16 @@ class ScriptLearners:
             f"the main learner is gone; starting the script of {spec.id} in its place to save files"
         )
         del self.done[spec.id]
-        await self._keep_running(_in_role(spec, ""))
+        await self._keep_running(_in_role(spec, MAIN_ROLE))
         if spec.id in self.given_up:
             raise self.given_up[spec.id]
 
     async def _end_main(self, stages: Counter[str]) -> None:
-        """Notes that the main learner's script has ended well, and closes a run that it stopped."""
+        """Notes that the main learner's script has exited without an error.
+
+        Its reported `stages` say whether it has "finished" with the final model, or "stopped"
+        before its last step. In the second case the run is closed for all learners.
+        """
         if stages["finished"]:
             self._main_stages = stages
         elif stages["stopped"] and self.on_stop is not None:
@@ -278,29 +305,30 @@ class ScriptLearners:
     async def _keep_running(self, spec: ProcessSpec) -> None:
         """Runs a learner's script again and again, until it ends well or is given up.
 
-        Raises its failure if the script trains nowhere.
+        After each attempt, the exit code and the `stages` (the milestones that the script has
+        reported) decide what follows. Raises its failure if the script trains on no learner.
         """
         launch = Launch.read(dict(spec.variables))
         if not self._starts_early:
             await self._wait_for_first(spec)
         restarts = Restarts(self._display.note)
         while True:
-            status = await self._attempt(spec, launch)
+            status = await self._run_attempt(spec, launch)
             stages = launch.stages()
             if stages["hung"]:
                 self.hung.add(spec.id)
             if stages["finished"]:
                 self._note_if_loop_was_empty(launch)
             has_finished_well = not status and stages["finished"]
-            if self._supervisor.was_struck(spec.name) and not has_finished_well:
-                self._note_if_main(launch)
+            if self._supervisor.had_injected_fault(spec.name) and not has_finished_well:
+                self._note_if_main_is_down(launch)
                 continue  # after an injected fault it is restarted at once
-            if stages["killed"]:  # by `up --check`
+            if stages["killed"]:  # on purpose, by `up --check`, to try a restart
                 continue
             ending = ending_of(status, stages)
             if ending == "done":
                 self.done[spec.id] = stages
-                self._rule_out(spec)
+                self._note_will_not_train(spec)
                 self.start_all()
                 if launch.role != "sibling":
                     await self._end_main(stages)
@@ -312,35 +340,36 @@ class ScriptLearners:
             may_be_earlier_failure = restarts.count and not stages["stepped"]
             if ending == "late" and not may_be_earlier_failure:
                 self._late_failures[spec.id] = _LateFailure(failure, stages)
-                self._rule_out(spec)
+                self._note_will_not_train(spec)
                 return
             has_reached_join = stages["joining"] or stages["joined"]
             if ending == "early" and not has_reached_join:
                 self._note_failure_before_join(launch)
             if ending != "interrupted" and not await self._trains_elsewhere(spec):
                 raise failure
-            self._was_first_killed |= self._first_alone
+            self._was_first_killed |= self._waits_for_first
             self._start_all_if_loaded(stages)
             if self.on_failure is not None and self._has_trained:
                 await self.on_failure(spec.id)
             # Once the run is over, one restart is enough to fetch and save the final model.
             is_hopeless = ending in ("final", "late") or (self._has_finished and restarts.count)
             how = "was preempted" if stages["preempted"] else _how_it_failed(status, stages)
-            has_worked = bool(stages["steady"])  # a script may load for long before it fails
+            has_worked = bool(stages["steady"])  # it has trained a while, not only loaded
             if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
                 await self._give_up(spec, failure, 1 + restarts.count)
                 return
             if has_worked or ending == "interrupted":  # the others may train meanwhile
-                self._note_if_main(launch)
+                self._note_if_main_is_down(launch)
 
     async def _wait_for_first(self, spec: ProcessSpec) -> None:
         if spec.id != self._learners[0].id:
-            await self._changes.wait(lambda: not self._first_alone)
+            await self._changes.wait(lambda: not self._waits_for_first)
 
     def _note_failure_before_join(self, launch: Launch) -> None:
         """Warns of a further learner that fails before the `join` that the main one has passed.
 
-        A script that has joined earlier has no such mistake.
+        The cause is usually a line that only one process may run, such as one that creates a
+        folder. A learner that has joined in an earlier attempt cannot have that mistake.
         """
         id_ = launch.learner
         is_new = id_ not in self._joined and id_ not in self.failed_before_join
@@ -350,9 +379,10 @@ class ScriptLearners:
             self._display.note(f"WARNING: learner {id_} failed {BEFORE_JOIN}")
 
     def _note_if_loop_was_empty(self, launch: Launch) -> None:
-        """Says once that a learner has finished without a step.
+        """Says once that a learner has joined so late that it finished without a training step.
 
-        If none here has stepped, they were only started to fetch a finished run's model.
+        Nothing is said if no learner here has stepped: then all were only started to fetch a
+        finished run's model.
         """
         id_ = launch.learner
         have_only_others_stepped = bool(self._stepped) and id_ not in self._stepped
@@ -360,14 +390,18 @@ class ScriptLearners:
             self.joined_after_end[id_] = empty_loop_text(id_, is_main=launch.role != "sibling")
             self._display.note(self.joined_after_end[id_])
 
-    def _note_if_main(self, launch: Launch) -> None:
+    def _note_if_main_is_down(self, launch: Launch) -> None:
         """If this restarted learner is the main one, says that nobody saves files meanwhile."""
         if launch.role != "sibling" and len(self._learners) > 1:
             self._display.note(MAIN_IS_DOWN)
 
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
-        """Whether the script trains on another learner. Waits until one has, or none could."""
-        self._rule_out(spec)
+        """After this learner's failure, finds out whether the script trains on another learner.
+
+        If so, the fault is this learner's and not the script's. It waits until one has trained, or
+        none is left that could.
+        """
+        self._note_will_not_train(spec)
         if spec.id == self._learners[0].id:
             if not (self._has_stepped or self.has_trained_earlier):
                 return False  # the others would only repeat its mistake
@@ -375,7 +409,7 @@ class ScriptLearners:
         await self._changes.wait(lambda: self._has_trained or not self._may_yet_train)
         return self._has_trained
 
-    def _rule_out(self, spec: ProcessSpec) -> None:
+    def _note_will_not_train(self, spec: ProcessSpec) -> None:
         self._may_yet_train.discard(spec.id)
         self._changes.notify()
 
@@ -397,7 +431,7 @@ class ScriptLearners:
     ) -> Failure:
         """The error for an attempt that has not ended well, with advice if its cause is known."""
         command = shlex.join(spec.arguments)
-        if stages["repeated"]:
+        if stages["repeated"]:  # the command began a second training
             return UsageError(SECOND_TRAINING)
         if ending == "unjoined":
             return UsageError(
@@ -413,8 +447,12 @@ class ScriptLearners:
             text += f" (full log: {self._supervisor.log_path(spec)})"
         return ProcessFailed(f"{text}. {MISSING_GUARD}" if self._lacks_guard else text)
 
-    async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
-        """Runs the command once, and returns its exit code."""
+    async def _run_attempt(self, spec: ProcessSpec, launch: Launch) -> int:
+        """Runs the command once, and returns its exit code.
+
+        Meanwhile it shows the script's output, and follows the milestones (`stages`) that it
+        reports. Each learner but the main one (a "sibling") gets a free port for torchrun.
+        """
         if launch.role == "sibling" or is_lone_torchrun(spec.arguments):
             spec = replace(spec, variables=(*spec.variables, *_own_port().items()))
         if self._gate is not None and spec.id != self._learners[0].id:
@@ -423,13 +461,13 @@ class ScriptLearners:
         is_further = launch.role == "sibling" and spec.id != self._learners[0].id
         attempt.is_quiet = self.shows_only_main and is_further
         self._attempts[spec.id] = attempt
-        has_input = len(self._learners) == 1  # several would take each other's keys
+        has_input = len(self._learners) == 1  # several would take each other's keystrokes
         running = asyncio.ensure_future(attempt.run(has_input))
         try:
-            await self._wait_for_first(spec)  # until then it is not shown, and cannot hang
+            await self._wait_for_first(spec)  # a waiting learner is neither shown nor watched
             has_ended = False
             while not has_ended:
-                is_awaited = self._first_alone and len(self._learners) > 1
+                is_awaited = self._waits_for_first and len(self._learners) > 1
                 is_urgent = is_awaited or self._display.is_prompting
                 seconds = JOIN_POLL_SECONDS if is_urgent else SUPERVISOR_POLL_SECONDS
                 await asyncio.wait([running], timeout=seconds)
@@ -437,18 +475,18 @@ class ScriptLearners:
                 self._note_output(launch, attempt.show_output(has_ended))
                 if has_input:
                     attempt.show_prompt()
-                attempt.look()
-                self._gpus.look(spec.id, dict(spec.variables), attempt.stages)
+                attempt.poll()
+                self._gpus.check(spec.id, dict(spec.variables), attempt.stages)
                 self._note_stages(spec.id, attempt.stages, is_running=not has_ended)
                 self._start_all_if_loaded(attempt.stages)
         finally:
             running.cancel()
         status = running.result()
-        if -status in STOP_SIGNALS or self._supervisor.was_struck(spec.name):
+        if -status in STOP_SIGNALS or self._supervisor.had_injected_fault(spec.name):
             await attempt.wait_ended(SIGTERM_SECONDS)
         if status:
             attempt.kill()
-        if status and not self._supervisor.was_struck(spec.name):
+        if status and not self._supervisor.had_injected_fault(spec.name):
             attempt.show_error()
         del self._attempts[spec.id]
         return status
@@ -461,7 +499,12 @@ class ScriptLearners:
                 self._display.note(f"learner {launch.learner} found a port taken; {PORT_ADVICE}")
 
     def _note_stages(self, id_: str, stages: Counter[str], is_running: bool) -> None:
-        """Notes how far a script has got, and lets the others start once it has joined."""
+        """Notes how far a script has got, and lets the others start once it has joined.
+
+        `stages` are the milestones that it has reported: "joined" the run, "stepped" once, "steady"
+        after `inner_steps` steps, and "finished" with the final model. A join or a first step
+        counts only while the script runs, since it may have failed right there.
+        """
         if stages["joined"]:
             self._joined.add(id_)
             self.failed_before_join.discard(id_)  # a restart has helped

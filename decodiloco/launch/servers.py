@@ -39,7 +39,7 @@ async def running_nats(
     server = None
     nats = config.here.nats
     access = AccessFolder(folder)
-    port = embedded_port(folder, nats)
+    port = embedded_port(folder, nats)  # None: use the server at `nats`; 0: start on any port
     is_default = "nats" not in config.here.model_fields_set
     is_default_port_taken = port is None and is_default
     if is_default_port_taken and await asyncio.to_thread(_needs_another_server, config):
@@ -75,10 +75,10 @@ async def running_nats(
 async def recording_leaves(
     server: NatsServer | None, syncer: ProcessSpec | None, supervisor: Supervisor
 ) -> AsyncIterator[None]:
-    """While the learners stop after a signal, starts these two again if they have got it too.
+    """Keeps the NATS server and a syncer running while the learners stop in this block.
 
-    systemd and SLURM signal every process of a job at once. A learner's last checkpoint counts
-    only if the tape has it.
+    systemd and SLURM signal every process of a job at once. But a learner's last checkpoint counts
+    only if the tape has it, so these two are started again if the stop signal has ended them.
     """
 
     async def keep_server(server: NatsServer) -> None:

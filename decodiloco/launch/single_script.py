@@ -61,6 +61,7 @@ class SingleScript:
         )
         self._display = Display(sys.stdout, time.monotonic, is_for_script=True)
         self._note = self._display.note
+        # Runs on different servers may have the same name, so the folder's has a digest too.
         host = blake3(config.here.nats.encode()).hexdigest(4)
         self._folder = disk_folder(config) / "scripts" / f"{config.run.name}-{id_}-{host}"
         [self._variables] = script_variables(config.here, 1, self._note)
@@ -73,8 +74,9 @@ class SingleScript:
     def train(self, wait_seconds: float) -> None:
         """Waits for the run, and keeps the script running as its learner until the end."""
         with self._alone_in_folder():
+            # On an invited machine, `stay` repeats the wait if the host is away or has forked.
             run_id = stay(self._config, wait_seconds, partial(_wait_for_run, wait_seconds))
-            wait_for_creator(self._config.run.name)
+            wait_for_creator(self._config.run.name)  # an `up` here gets the main learner first
             with os_errors_as(TransientError, f"folder {self._folder.parent}", DISK_ADVICE):
                 main_lock = open_main_lock(run_id, self._folder.parent, self._note)
             with closing(main_lock):
@@ -87,7 +89,7 @@ class SingleScript:
         try:
             self._run(replace(self._launch, report_file=str(path)), main_lock, view)
         finally:
-            view.look()
+            view.refresh()
         view.show_summary()
 
     @contextmanager
@@ -134,7 +136,7 @@ class SingleScript:
             supervisor.delete_pid_file()
         if scripts.given_up:
             raise scripts.given_up[spec.id]
-        if scripts.done_with("repeated"):
+        if scripts.done_with("repeated"):  # the command went on to a second training
             raise UsageError(SECOND_TRAINING)
 
     async def _close_run(self) -> None:

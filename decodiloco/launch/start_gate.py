@@ -28,9 +28,14 @@ class StartGate:
     """A locked file in `logs`, at which further learners wait. It is open until `shut`."""
 
     def __init__(self, command: Sequence[str], logs: Path) -> None:
+        """Prepares a lock file, at which further learners wait until the first one has joined.
+
+        The record lists the files that the script reads before its join. It is kept for each
+        command in the working folder if that is writable, so that later runs find it too.
+        """
         self._command = command
         self._path = logs / "start.gate"
-        self._record = logs / "start.record"  # if the working folder has no shared one
+        self._record = logs / "start.record"
         self._lock = ExitStack()
         with suppress(OSError):
             records = SHARED_FOLDER.resolve() / "starts"
@@ -38,9 +43,10 @@ class StartGate:
             self._record = records / _digest_of(command)
 
     def variables(self) -> dict[str, str]:
-        """The variables that make a further learner wait at the gate.
+        """The environment that makes a further learner's script wait until the first has joined.
 
-        Also one that starts late records its files for the next time.
+        It puts our `sitecustomize` module on the path. That pauses the script while the gate file
+        is locked, and records which files it reads, for the next start.
         """
         folders = str(Path(gate.__file__).parent), os.environ.get("PYTHONPATH")
         return {
@@ -50,13 +56,14 @@ class StartGate:
         }
 
     def shut(self) -> bool:
-        """Shuts the gate if further learners would stop at it. Returns whether they may start now.
+        """Locks the gate file, so that further learners can start now and wait within their script.
 
-        A shell script may download by itself, so it starts only if its data is known to be there.
+        Returns False, with the gate open, if they might not stop at it. A shell script may download
+        data before any Python starts, so it may start only if its data is known to be there.
         """
         with suppress(OSError):  # of a launcher that was killed
             self._path.unlink()
-        if not (self._keeps_record() or _is_python(self._command)):
+        if not (self._has_prepared_data() or _is_python(self._command)):
             return False
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -71,8 +78,11 @@ class StartGate:
             self._path.unlink()
         self._lock.close()
 
-    def _keeps_record(self) -> bool:
-        """Whether the files of an earlier start are still there. If not, deletes its record."""
+    def _has_prepared_data(self) -> bool:
+        """Whether the files that the script read in an earlier start are still there, unchanged.
+
+        If not, the record of those files is deleted.
+        """
         stamps = gate.read_record(str(self._record))
         if stamps and all(gate.is_unchanged(path, stamp) for path, stamp in stamps.items()):
             return True
@@ -92,7 +102,8 @@ def _digest_of(command: Sequence[str]) -> str:
 def _is_python(command: Sequence[str]) -> bool:
     """Whether the command is this Python or its torchrun, and would load our `sitecustomize`.
 
-    The Python may be in any environment. Other programs may be wrappers.
+    The same interpreter in another virtual environment counts too, unless an option such as -I
+    makes it ignore that module. Any other program may be a wrapper, which we cannot see into.
     """
     program = Path(shutil.which(command[0]) or command[0])
     if program == Path(sys.executable).with_name("torchrun"):

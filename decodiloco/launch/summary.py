@@ -26,13 +26,14 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     report = progress.report(0.0)
     learners = report["learners"]
     outages = [outage for outage in progress.outages if outage.seconds is not None]
-    finished = progress.view.finished_digests()  # also those whose leave a stop had held up
+    finished = progress.view.finished_digests()  # by learner: has it the final model?
     digest_matches = finished.values()
     unfinished = [learner["learner"] for learner in learners if learner["state"] != "finished"]
+    # The best evaluation of all, and the best one whose model the store still has.
     best, best_kept = find_best(progress.view.comparable_evaluations(), progress.kept.has)
     faults = zip(progress.injected_faults, progress.fault_merges, strict=True)
     kills = [
-        {"target": fault.target, "step": fault.seed, "merge": merge}
+        {"target": fault.target, "step": fault.seed, "merge": merge}  # planned, and actual merge
         for fault, merge in faults
         if fault.hardship == "kill"
     ]
@@ -112,10 +113,12 @@ def _script_values(progress: RunProgress) -> dict[str, Any]:
     works = {id_: learner.work for id_, learner in state.learners.items() if learner.work}
     if not works or not state.config.end.tokens:
         return {}
+    # A learner's `work` describes its script, and estimates how long that would take alone.
     fraction_since_fork = (state.tokens - state.opening.tokens) / state.config.end.tokens
     estimates_seconds = [work.alone_seconds for work in works.values() if work.alone_seconds]
     alone_seconds = min(estimates_seconds, default=0) * min(1.0, fraction_since_fork)
     parts = {id_: work.part for id_, work in works.items() if work.part and work.part.divides_steps}
+    # These learners have measured that a step on half the batch is hardly faster.
     slow = [id_ for id_, work in works.items() if 0 < work.split_speedup < SPLIT_SPEEDUP_MIN]
     fraction = round(state.tokens / state.config.end.tokens, 4)
     return {
@@ -137,7 +140,7 @@ def _later_end(state: RunState) -> dict[str, int]:
         if not limit:
             continue
         # A short run may overshoot its end so far that twice that end would leave nothing to train.
-        has_overshot = 2 * reached >= 3 * limit
+        has_overshot = 2 * reached >= 3 * limit  # by half of the limit or more
         later[key] = 2 * (reached if has_overshot else limit)
     return later
 
@@ -150,7 +153,7 @@ def _missed_best(progress: RunProgress, best: EvaluationReported | None) -> dict
     has_own_script = progress.own and progress.state.config.is_scripted
     if best is None or not has_own_script:
         return {}
-    main = progress.own[0]
+    main = progress.own[0]  # the first learner that this command runs
     losses = [
         evaluation.loss
         for evaluation in progress.view.comparable_evaluations()

@@ -35,8 +35,8 @@ def print_summary(
 ) -> None:
     """Prints the summary, and as text also the commands to go on with.
 
-    `has_source` is for a run with `model.from`. Raises Disagreement if the learners ended with
-    different models.
+    `has_source` says that the run fine-tunes a pretrained model (`model.from`), which can be
+    exported. Raises Disagreement if the learners ended with different models.
     """
     size_bytes = folder_bytes(folder)  # not stored, since it changes
     if as_json:
@@ -67,7 +67,11 @@ def _programs_folder() -> str:
 
 
 def summary_lines(summary: Mapping[str, Any]) -> list[str]:
-    """The summary as text. For a script, tokens may be images, and refusals are in the log."""
+    """Turns the summary of a run into lines of text.
+
+    For a user's script they name neither tokens, since its data may be images, nor refused
+    messages, which are in the log.
+    """
     is_script = summary.get("is_script")
     parent = summary.get("parent")
     merges = f"{summary['merges']} merges"
@@ -260,9 +264,10 @@ def _is_kept(summary: Mapping[str, Any], merge: int) -> bool:
 
 
 def _is_clear_rise(best: float, last: float) -> bool:
-    """Whether the last loss is clearly above the best.
+    """Whether the last validation loss is so far above the best that it is worth a warning.
 
-    Near zero a few percent are noise, so there a loss must rise as much as in a spike.
+    A large fraction of the best loss always is. A small fraction is only if it is also large in
+    absolute terms, since near zero a few percent are noise.
     """
     rise = last - best
     if rise > UNSETTLED_RISE_SHARE * abs(best):
@@ -304,9 +309,10 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
 
 
 def _agreement_text(summary: Mapping[str, Any]) -> str:
-    """Says who ended with the same model.
+    """The words before the final model's digest, which say who ended with that model.
 
-    The tape shows what learners received. What a script holds at its exit is known only here.
+    A user's script may change its weights after the run's end, so scripts are said to agree only if
+    each has reported that it still had them at its exit.
     """
     if not summary.get("is_script"):
         who = "the other learners" if summary["left_early"] else "all learners"
@@ -320,9 +326,10 @@ def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
     """The injected kills, the time until a takeover, and the learners' steps meanwhile."""
     if not summary["kills"]:
         return []  # kills from outside are not on the tape
-    # An older summary has only the merge that a kill was planned for.
+    injected_kills = summary["struck"]
+    # An older summary has only `step`, the merge that a kill was planned for.
     kills = ", ".join(
-        f"{kill['target']} at merge {kill.get('merge', kill['step'])}" for kill in summary["struck"]
+        f"{kill['target']} at merge {kill.get('merge', kill['step'])}" for kill in injected_kills
     )
     lines = [f"killed with kill -9: {kills}"]
     if summary["takeover_seconds"] is not None:

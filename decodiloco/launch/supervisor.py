@@ -35,6 +35,7 @@ RESTARTS_RESET_SECONDS = 60.0
 RESTARTS_MAX = 5
 BACKGROUND_NICENESS = 10
 LOG_TAIL_BYTES = 4096
+USAGE_ERROR_STATUS = 2  # the exit code of our processes for a mistake that no restart fixes
 
 Input = int | socket.socket | None  # as for `subprocess`: None is the launcher's own
 
@@ -51,7 +52,8 @@ class Restarts:
     async def pause(self, failure: str, has_worked: bool = True) -> bool:
         """Says what failed and waits until the restart. Returns False at once to give up.
 
-        An attempt that `has_worked` for long enough begins a new row.
+        It gives up after RESTARTS_MAX failures in a row. That count starts over if the last attempt
+        `has_worked` and ran for long enough.
         """
         if has_worked and time.monotonic() - self._began_seconds > RESTARTS_RESET_SECONDS:
             self.count = 0
@@ -76,8 +78,8 @@ class Supervisor:
         self._running: dict[str, asyncio.subprocess.Process] = {}
         self._external_pids: dict[str, int] = {}
         self._stopping: set[str] = set()
-        self._struck: set[str] = set()  # their last process has got an injected fault
-        self._held: dict[str, bool] = {}  # only the learners of a run with planned faults
+        self._faulted: set[str] = set()  # names whose last process has got an injected fault
+        self._held: dict[str, bool] = {}  # in a run with planned faults: must the learner wait?
 
     def register_external(self, name: str, pid: int) -> None:
         """Add a process that was started elsewhere to the pid file, for clean-up after a crash."""
@@ -104,21 +106,23 @@ class Supervisor:
         restarts = Restarts(self._log_line)
         while spec.name not in self._stopping:
             status = await self.run_process(spec, stdin)
-            if self.was_struck(spec.name):
-                continue
+            if self.had_injected_fault(spec.name):
+                continue  # restart it at once, and count no failure
             if status == 0 or spec.name in self._stopping:
                 return
-            if status == 2 or not await restarts.pause(self._exit_message(spec, status)):
+            if status == USAGE_ERROR_STATUS or not await restarts.pause(
+                self._exit_message(spec, status)
+            ):
                 raise self._failure(spec, status)
 
     def kill(self, name: str) -> int | None:
         """Inject SIGKILL. Returns the pid, or None if the process is not running."""
-        self._struck.add(name)
+        self._faulted.add(name)
         self.signal_all(name, signal.SIGKILL)
         return self.pid(name)
 
     def preempt(self, name: str) -> None:
-        """Inject SIGTERM, and SIGKILL if the process outlasts its notice."""
+        """Simulates a preemption: SIGTERM, then SIGKILL if the process does not exit in time."""
 
         def end_notice() -> None:
             if self.pid(name) == pid:
@@ -126,14 +130,14 @@ class Supervisor:
 
         pid = self.pid(name)
         if pid is not None:
-            self._struck.add(name)
+            self._faulted.add(name)
             signal_group(pid, signal.SIGTERM)
             self.signal_all(name, signal.SIGCONT)  # it may be paused
             asyncio.get_running_loop().call_later(SIGTERM_SECONDS, end_notice)
 
-    def was_struck(self, name: str) -> bool:
+    def had_injected_fault(self, name: str) -> bool:
         """Whether it has ended by an injected fault. That is no reason to pause or give up."""
-        return name in self._struck
+        return name in self._faulted
 
     def signal_all(self, name: str, number: signal.Signals) -> None:
         """Signals a process and its descendants: the ranks of torchrun have groups of their own."""
@@ -147,7 +151,11 @@ class Supervisor:
                     process.send_signal(number)
 
     def set_held(self, name: str, is_held: bool) -> None:
-        """Makes a learner wait before its join, or lets it go on. Set it before the first start."""
+        """Keeps a learner out of the run for a planned fault, or lets it join again.
+
+        The learner waits before its join while a hold file exists. It is only told of that file if
+        this was called before its start.
+        """
         self._held[name] = is_held
         with os_errors_as(TransientError, f"folder {self._logs}", "check the disk"):
             self._logs.mkdir(parents=True, exist_ok=True)
@@ -178,8 +186,10 @@ class Supervisor:
         processes = [self._running[name] for name in names]
         for name, process in zip(names, processes, strict=True):
             signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
-            if name in self._held:  # it may be paused, or take no step at which it would leave
-                is_waiting = self.is_held(name) and not self.was_struck(name)
+            # With planned faults, a learner may be paused, and must continue to see the signal.
+            # One that is held before its join would never act on it, and is killed.
+            if name in self._held:
+                is_waiting = self.is_held(name) and not self.had_injected_fault(name)
                 self.signal_all(name, signal.SIGKILL if is_waiting else signal.SIGCONT)
         for timeout_seconds in (seconds, SIGKILL_SECONDS):
             await self.wait_ended(names, timeout_seconds)
@@ -199,7 +209,7 @@ class Supervisor:
 
         It writes to `terminal`, or else to its log.
         """
-        self._struck.discard(spec.name)
+        self._faulted.discard(spec.name)
         variables = dict(spec.variables)
         if spec.name in self._held:
             variables[HOLD_FILE_VARIABLE] = str(self._hold_file(spec.name))
@@ -304,7 +314,8 @@ def _stop_processes(processes: Sequence[psutil.Process]) -> None:
     """Sends SIGTERM to these processes and their children, and SIGKILL to those that stay."""
     for parent in tuple(processes):  # a user's command may be a shell, which passes on no signal
         with suppress(psutil.Error):
-            if "decodiloco.cli.launch_ranks" not in parent.cmdline():
+            stops_own_children = "decodiloco.cli.launch_ranks" in parent.cmdline()
+            if not stops_own_children:
                 processes = [*processes, *parent.children(recursive=True)]
     for process in processes:
         with suppress(psutil.NoSuchProcess):

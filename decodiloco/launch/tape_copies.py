@@ -43,9 +43,10 @@ class TapeCopies:
                 task.result()
 
     async def finish(self, must_be_whole: bool) -> None:
-        """Copies the rest and seals the file. Call it when nothing writes to the tape any more.
+        """Completes both copies of the tape, the file and the archive, and seals the file.
 
-        Unless they `must_be_whole`, the copies get a limited time and raise nothing.
+        Call it when nothing writes to the tape any more. Unless they `must_be_whole`, the copies
+        get a limited time and raise nothing.
         """
         self._stop.set()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -53,7 +54,8 @@ class TapeCopies:
             tape = self._backends.tape
             if self._recorded < await tape.last():
                 await self._replay.record(tape, self._path, self._note)
-            await self._archive(once=True)  # it ends by itself, perhaps before a late evaluation
+            # The archiving task ends with the run, so it may have missed a late evaluation.
+            await self._archive(once=True)
 
     async def _keep(self, name: str, copy: Callable[[], Awaitable[None]]) -> None:
         """Runs `copy` to its end, and starts it again after a TransientError."""

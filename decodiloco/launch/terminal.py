@@ -24,11 +24,12 @@ COLUMNS_MIN = 20
 class LearnerTerminal:
     """A pseudo-terminal whose output goes to `log`. Raises OSError.
 
-    It has the size of the terminal `like`, less the `margin` that the launcher needs for the id.
+    It has the size of the terminal `size_from`, less a `margin` for the learner's id.
     """
 
-    def __init__(self, log: Path, like: int, margin: int) -> None:
-        self._like = like
+    def __init__(self, log: Path, size_from: int, margin: int) -> None:
+        """Opens a pseudo-terminal, and starts a process that copies its output to `log`."""
+        self._size_from = size_from
         self._margin = margin
         self._size = (0, 0)
         log.parent.mkdir(parents=True, exist_ok=True)
@@ -45,9 +46,12 @@ class LearnerTerminal:
             )
 
     def resize(self) -> bool:
-        """Follows the launcher's terminal. Returns whether the size has changed."""
+        """Gives this terminal the size of the launcher's, less the margin for the learner's id.
+
+        Returns whether the size has changed.
+        """
         with suppress(OSError, termios.error):  # the user has closed it
-            rows, columns = termios.tcgetwinsize(self._like)
+            rows, columns = termios.tcgetwinsize(self._size_from)
             size = rows, max(columns - self._margin, min(columns, COLUMNS_MIN))
             if self._is_open and size != self._size:
                 self._size = size

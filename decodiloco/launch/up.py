@@ -58,7 +58,11 @@ def up(
     as_json: bool,
     replay: ReplayTools,
 ) -> int:
-    """Run a cluster for a user's config or command to its end. Returns an exit code."""
+    """Run a cluster for a user's config or command to its end. Returns an exit code.
+
+    If another launcher has locked the folder that was chosen for a script, the next free name is
+    tried.
+    """
     in_use: list[Path] = []
     while True:
         tables = read_tables(config_path) if config_path else script_tables(command, folder, in_use)
@@ -155,7 +159,7 @@ def _take_over_folder(machine: LocalMachine, config: Config) -> None:
     check_own_store(folder)
     if config.here.store != folder_store(folder):
         asyncio.run(check_no_other_host(config, machine.display.note))
-    if original_of(folder):  # these processes are the original's
+    if original_of(folder):  # in a copy, the pid file lists the original's processes
         machine.supervisor.delete_pid_file()
     (folder / "nats/port").unlink(missing_ok=True)
 
@@ -164,6 +168,7 @@ def _note_options(folder: Path, size: ClusterSize) -> None:
     """Stores `--ranks` and `--bind` in the folder, so that advice can repeat them."""
     options = f" --ranks {size.ranks}" if size.ranks > 1 else ""
     listen = size.listen
+    # --bind was given if the public address alone does not reproduce `listen`.
     if listen and listen != ListenAddress.parse(str(listen)):
         options += f" --bind {quote(listen.bind)}"
     if options or (folder / OPTIONS_FILE).exists():

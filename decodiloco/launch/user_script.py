@@ -68,13 +68,13 @@ class UserScript:
         self._inbox: Inbox | None = None  # from `train` on
         self._has_sent_closing = False
         self._running: asyncio.Task[None] | None = None
-        self._has_ended = False  # all scripts, and none with an error that ends the cluster
-        self._is_waiting_over = False  # for learners that stay in the run after its end
+        self._has_ended = False  # all scripts have ended, none with an error that ends the cluster
+        self._is_waiting_over = False  # the wait for learners that stay after the run's end
 
     async def create_run(self, tape: Tape) -> None:
         with creating_run(tape.run):
             self._machine.display.note("starting the script")
-            await until_created(tape, self._start())
+            await until_created(tape, self._scripts_task())
             await self._claim_main(tape)
 
     async def continue_run(self, tape: Tape) -> None:
@@ -92,6 +92,8 @@ class UserScript:
         with os_errors_as(TransientError, f"folder {folder}", "check the disk"):
             self._scripts.main_lock = open_main_lock(run_id, folder, self._machine.display.note)
         if self._scripts.main_lock.take():
+            # Learners of other launchers look in the lock's folder for the note that names the
+            # main learner's working folder.
             with suppress(OSError):  # an earlier start has linked it
                 note = self._scripts.main_lock.folder / "logs" / FOLDER_NOTE
                 note.symlink_to(folder.resolve() / "logs" / FOLDER_NOTE)
@@ -128,14 +130,17 @@ class UserScript:
             self._scripts.start_all()
         self._scripts.has_trained_earlier = bool(progress.state.step)
         self._scripts.on_failure = partial(self._on_failure, progress, inbox)
-        progress.ended_scripts = self._scripts.done  # it grows
-        await self._start()
+        progress.ended_scripts = self._scripts.done  # the same dict, which grows as scripts end
+        await self._scripts_task()
         if self._scripts.main_lock is not None:  # a host may go on serving its guests
             self._scripts.main_lock.release()
         progress.hung = sorted(self._scripts.hung)
+        # At its exit a script reports whether it has "kept" or "replaced" the final weights, and
+        # whether its command has "repeated" the training.
         progress.other_weights = self._scripts.done_with("replaced")
         progress.has_second_training = bool(self._scripts.done_with("repeated"))
-        progress.all_kept = 0 < len(self.learners) == len(self._scripts.done_with("kept"))
+        have_all_kept = len(self._scripts.done_with("kept")) == len(self.learners)
+        progress.all_kept = bool(self.learners) and have_all_kept
         own = {spec.id for spec in self.learners}
         failures = [*self._scripts.given_up.values()]
         has_guests = self._machine.size.listen and progress.state.learners.keys() - own
@@ -172,7 +177,7 @@ class UserScript:
         if self._scripts.main_lock is not None:
             self._scripts.main_lock.close()
 
-    def _start(self) -> asyncio.Task[None]:
+    def _scripts_task(self) -> asyncio.Task[None]:
         """The task that runs the scripts. The first call starts it."""
         if self._running is None:
             self._running = asyncio.create_task(self._scripts.run())
@@ -228,7 +233,7 @@ class UserScript:
         counters = {"learner": learner, "seen": state.position, "cursor": b""}
         counters |= {"learner_step": 0, "tokens_trained": 0}
         join_fields = {
-            "slot": 0,  # admission sets it
+            "slot": 0,  # the syncer assigns the real one
             "nonce": secrets.token_bytes(16),
             "region": self.config.here.region,
             "layout_digest": state.layout.digest,
@@ -239,18 +244,22 @@ class UserScript:
         await inbox.send(LearnerJoined.model_validate(counters | join_fields))
         await _until(lambda: learner in progress.state.learners or bool(progress.state.closed))
         if known := progress.state.learners.get(learner):
+            # `said` is the sequence number, and this is the first message after the join.
             leave_fields = {"said": 1, "reason": "failed", "adopted": (), "digest": b""}
-            leave_fields |= {
-                "incarnation": known.incarnation,
-                "cursor": known.cursor,
-            }  # a fork has one
+            # In a fork, the learner has inherited a data cursor, which its leave must keep.
+            leave_fields |= {"incarnation": known.incarnation, "cursor": known.cursor}
             await inbox.send(LearnerLeft.model_validate(counters | leave_fields))
 
 
 def script_processes(
     machine: LocalMachine, config: Config, command: Sequence[str], for_all: Launch
 ) -> list[ProcessSpec]:
-    """The learners of this machine; for a host without any, the one that creates the run."""
+    """Describes a process of the user's `command` for each learner of this machine.
+
+    The first is the main learner (an empty role), and the others are its siblings. A host without
+    learners runs one opener, which exits once it has created the run. `for_all` has the launch
+    variables that all get.
+    """
     ids = machine.size.learner_ids if machine.size.learners else ("opener",)
     first_role = "" if machine.size.learners else "opener"
     placed = script_variables(config.here, len(ids), machine.display.note)

@@ -30,6 +30,10 @@ class MainLock:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Opens the lock file, without taking the main learner's lock.
+
+        A shared lock on a spare byte tests the file system, so that one without locks raises now.
+        """
         (folder / "logs").mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self._done = folder / "main.done"
@@ -65,7 +69,10 @@ class MainLock:
 
 
 def open_main_lock(run_id: str, fallback: Path, note: Callable[[str], None]) -> MainLock:
-    """The lock of a run in the working folder, or else in `fallback`. Raises OSError."""
+    """Opens the lock file that decides which launcher runs the run's main learner.
+
+    It is in the working folder, or in `fallback` if that cannot be locked. Raises OSError.
+    """
     try:
         return MainLock(_shared_folder() / run_id)
     except OSError as error:

@@ -43,7 +43,7 @@ def test_only_a_gpu_that_was_not_given_is_named(shares, gpus, warnings):
     watch = placement.GpuWatch(notes.append)
 
     for learner, share, gpu in 2 * [*zip("ab", shares, gpus, strict=True)]:
-        watch.look(learner, {"CUDA_VISIBLE_DEVICES": share}, ["joined", f"gpu:{gpu}"])
+        watch.check(learner, {"CUDA_VISIBLE_DEVICES": share}, ["joined", f"gpu:{gpu}"])
 
     assert len(notes) == warnings
 

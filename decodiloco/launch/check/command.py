@@ -15,7 +15,7 @@ from decodiloco.config.loading import read_tables
 from decodiloco.launch.check.files import file_differences
 from decodiloco.launch.check.outcomes import Outcome, Runner
 from decodiloco.launch.check.training import loss_differences, training_differences
-from decodiloco.launch.check.variables import harmless_losses, variable_differences
+from decodiloco.launch.check.variables import harmless_resets, variable_differences
 from decodiloco.launch.command_checks import check_own_model, check_port
 from decodiloco.launch.config import explicit_settings, local_config, to_toml
 from decodiloco.launch.display import Display
@@ -94,7 +94,11 @@ def check_script(
 
 
 def trial_tables(requested: Config, learners: int, alone_seconds: float) -> dict[str, Any]:
-    """The user's settings, for a run that stays in its folder and waits for no other machine."""
+    """The config tables for the trial run of `up --check`, made from the user's settings.
+
+    Settings that point to the real run are dropped, so the trial stays in its folder and waits for
+    no other machine. It merges and saves often, since it makes only a few steps.
+    """
     tables = explicit_settings(requested)
     here = {key: value for key, value in tables["here"].items() if key not in LOCAL_KEYS_DROPPED}
     here["hang_seconds"] = max(requested.here.hang_seconds, HANG_FACTOR * alone_seconds)
@@ -106,7 +110,10 @@ def trial_tables(requested: Config, learners: int, alone_seconds: float) -> dict
 
 
 def _check_alone(alone: Outcome, command: Sequence[str], display: Display) -> None:
-    """Raises unless the script has trained. Its last lines may fail for the shortening alone."""
+    """Raises unless the script has trained when it ran `alone`, without the launcher.
+
+    An error after the last step is tolerated, since the check's shortened training may cause it.
+    """
     line = f"`{shlex.join(command)}`"
     if alone.status and not any(trace.is_complete for trace in alone.traces):
         _show_output(alone, display)
@@ -119,16 +126,20 @@ def _check_alone(alone: Outcome, command: Sequence[str], display: Display) -> No
 
 
 def _warnings(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
-    """The differences that change what the script does, each with its remedy."""
-    [trace, *_] = alone.traces
-    yield from (text for text in run.warnings if UNEVALUATED not in text)
+    """Yields a warning, with its remedy, for each way in which the run changes the script.
+
+    `alone` records the script without the launcher, and `run` the same script as several learners.
+    If the run `has_failed`, what the failure itself would cause is not compared.
+    """
+    [trace, *_] = alone.traces  # alone, the script starts only once
+    yield from (text for text in run.warnings if UNEVALUATED not in text)  # that is only a note
     if trace.loads_late:
         yield (
             "the script changes its weights after `join`, so a restarted or late learner would "
             "replace the run's; load or initialize them before `join`"
         )
     yield from variable_differences(trace, run)
-    if has_failed:  # all else would be its effect
+    if has_failed:
         return
     yield from training_differences(trace, run)
     yield from file_differences(alone, run)
@@ -141,17 +152,20 @@ def _warnings(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
 
 
 def _notes(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
-    """Differences that may be harmless, and what could not be compared."""
-    yield from harmless_losses(run)
+    """Yields notes on differences that may be harmless, and on what could not be compared.
+
+    `alone` records the script without the launcher, and `run` the same script as several learners.
+    """
+    yield from harmless_resets(run)
     yield from loss_differences(alone.traces[0], run)
-    if any(UNEVALUATED in text for text in run.warnings):  # it may be so alone too
+    if any(UNEVALUATED in text for text in run.warnings):  # it may not do that alone either
         yield "the script does not evaluate after its last step, so it never sees the final model"
     if alone.status:
         yield (
             "the script's last lines fail alone too, perhaps since the training was shortened, "
             f"and were not compared: {alone.error}"
         )
-    if len(run.main) < 2 and not has_failed:
+    if not (run.was_restarted or has_failed):
         yield "the script ended before the kill, so no restart was tried"
 
 
@@ -170,7 +184,7 @@ def _failure(run: Outcome, error: str) -> str:
     if failed and failed[-1].is_restart:
         remedy = LOST_FOLDER if run.error.startswith("FileNotFoundError") else LOST_VARIABLE
         return f"{text}; this was after its restart, so {remedy}"
-    is_main = error.startswith("learner a:")
+    is_main = error.startswith("learner a:")  # the main learner is the first of a, b, c ...
     return text if is_main else f"{text}; {NOT_MAIN}"
 
 

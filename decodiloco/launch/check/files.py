@@ -27,23 +27,29 @@ class _Finding(NamedTuple):
 
 
 def file_differences(alone: Outcome, run: Outcome) -> Iterator[str]:
-    """Warnings about the script's files; of its writes, at most one for each line of the script."""
+    """Yields warnings about files that the script writes otherwise in a `run` than `alone`.
+
+    Each source line of the script gets at most one warning about its writes.
+    """
     found: dict[str, str] = {}
-    for write, text in (*_shared(alone, run), *_own_weights(alone), *_after_restart(alone, run)):
-        if Path(write.path) in alone.files | run.files:
+    findings = *_written_by_all(alone, run), *_unmerged_weights(alone), *_after_restart(alone, run)
+    for write, text in findings:
+        if Path(write.path) in alone.files | run.files:  # otherwise it was only temporary
             where = f" ({write.line})" if write.line else ""
             text = text.format(file=f"{_shown(Path(write.path))}{where}")
             found.setdefault(write.line or write.path, text)
     yield from found.values()
     yield from _deletions(run)
-    yield from _folders(run)
+    yield from _dated_folders(run)
     yield from _missing(alone, run)
 
 
-def _shared(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
-    """Finds files that the main learner and others both write.
+def _written_by_all(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
+    """Finds files that both the main learner and others write, so that they spoil each other.
 
-    Saving after the last step is fine: all learners have the same model then, and take turns.
+    `run.files` and `alone.files` have the number of lines of each file, in the run and in the
+    script alone. Saving after the last step is fine: all learners have the same model then, and
+    take turns.
     """
     of_main = {write.path for trace in run.main for write in trace.writes}
     for write in (write for trace in run.others for write in trace.writes):
@@ -52,10 +58,11 @@ def _shared(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
         path = Path(write.path)
         lines = run.files.get(path) or 0
         expected = alone.files.get(path) or 0
-        if write.appends and lines > LINES_RATIO_MAX * expected > 0:
+        has_extra_lines = expected > 0 and lines > LINES_RATIO_MAX * expected
+        if write.appends and has_extra_lines:
             text = f"{{file}} has {lines} lines for {expected} alone, since every learner writes it"
             yield _Finding(write, f"{text}; write it only `if decodiloco.is_main()`")
-        elif not (write.appends or write.line):  # it was opened before the loop
+        elif not (write.appends or write.line):  # no source line: opened before the loop
             text = "every learner has {file} open, so they write over one another's lines"
             yield _Finding(write, f"{text}; open it only `if decodiloco.is_main()`")
         elif not write.appends and write.phase not in ("start", "end"):
@@ -75,9 +82,13 @@ def _deletions(run: Outcome) -> Iterator[str]:
             )
 
 
-def _folders(run: Outcome) -> Iterator[str]:
-    """Finds weights that one line saves to a dated folder, of which each start has its own."""
-    if len(run.main) < 2:
+def _dated_folders(run: Outcome) -> Iterator[str]:
+    """Warns if the restarted script saves its weights in a new folder with a date in its name.
+
+    It compares the main learner's start before the check's kill with the one after it. A save is
+    identified by its source line and its file name.
+    """
+    if not run.was_restarted:
         return
     killed, restarted = run.main[:2]
     earlier_paths = {
@@ -98,8 +109,11 @@ def _folders(run: Outcome) -> Iterator[str]:
             return
 
 
-def _own_weights(alone: Outcome) -> Iterator[_Finding]:
-    """Finds weights that are saved between steps, when a learner does not have the merged ones."""
+def _unmerged_weights(alone: Outcome) -> Iterator[_Finding]:
+    """Finds weights that are saved between steps, when a learner does not have the merged ones.
+
+    Scripts with a Lightning or transformers trainer are skipped: our callback merges before a save.
+    """
     text = (
         "in a run, {file} has one learner's weights and not the merged model; "
         "save right after `session.evaluate`, or in `with session.merged_weights():`"
@@ -113,8 +127,12 @@ def _own_weights(alone: Outcome) -> Iterator[_Finding]:
 
 
 def _after_restart(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
-    """Finds files that the restarted main learner empties, or replaces without a reason."""
-    if len(run.main) < 2:
+    """Finds files that the restarted main learner empties, or replaces without a reason.
+
+    `run.main` has that learner's start before the check's kill and the one after it. The `files` of
+    an outcome give the number of lines of each file.
+    """
+    if not run.was_restarted:
         return
     killed, restarted = run.main[:2]
     if not restarted.steps:
@@ -127,27 +145,33 @@ def _after_restart(alone: Outcome, run: Outcome) -> Iterator[_Finding]:
         if is_emptied and is_shorter:
             text = "a restart empties {file}, so it lacks the lines before the kill"
             yield _Finding(write, f'{text}; open it with "a"')
-        elif _is_needless(write, alone.traces[0]) and not _is_explained(run):
+        elif _is_needless_save(write, alone.traces[0]) and not _has_known_cause(run):
             text = "a restarted learner replaces {file}, although no result was better"
             advice = "keep the best result in a dict, and pass that as `state=`"
             yield _Finding(write, f"{text}; {advice}")
 
 
-def _is_needless(write: Write, alone: Trace) -> bool:
-    """Whether the script alone saves this file only up to its first evaluation, and this is later.
+def _is_needless_save(write: Write, alone: Trace) -> bool:
+    """Whether this write saves a "best" model again, although no result can have been better.
 
-    The check repeats the first result of an evaluation, so no later result is better.
+    The check makes each evaluation repeat the first result. So a script that saves only its best
+    model saves nothing after its first evaluation, which the trace of the script `alone` shows. The
+    phase "merged" is the time from an evaluation to the next step.
     """
     has_repeated_results = not (alone.has_own_results or alone.is_trainer)
     if not has_repeated_results or write.phase != "merged":
         return False
     steps_alone = [other.step for other in alone.writes if other.path == write.path]
     first_evaluation = min(alone.evaluations, default=-1)
-    return bool(steps_alone) and max(steps_alone) <= first_evaluation < write.step
+    is_saved_only_early = bool(steps_alone) and max(steps_alone) <= first_evaluation
+    return is_saved_only_early and write.step > first_evaluation
 
 
-def _is_explained(run: Outcome) -> bool:
-    """Whether a variable is reported for it, or the kill came before a checkpoint of `state`."""
+def _has_known_cause(run: Outcome) -> bool:
+    """Whether a variable that the restart has reset already explains a needless save.
+
+    That is one with a warning of its own, or one of `state` that had no checkpoint before the kill.
+    """
     lost = lost_variables(run).values()
     return any(variable.is_declared or variable.use == "decides" for variable in lost)
 

@@ -64,6 +64,11 @@ class Outcome:
         return [trace for trace in self.traces if trace.learner == self.traces[0].learner]
 
     @property
+    def was_restarted(self) -> bool:
+        """Whether the check has killed the main learner, and that has started again."""
+        return len(self.main) > 1
+
+    @property
     def others(self) -> list[Trace]:
         """The traces of all learners but the main one."""
         return self.traces[len(self.main) :]
@@ -80,10 +85,11 @@ class Runner:
         self._notes: set[str] = set()
 
     def alone(self) -> Outcome:
-        """Runs the script without a launcher, in a shortened training.
+        """Runs the script without a launcher, in a shortened training, and records what it does.
 
-        That skips to the last epoch and step. A script that fails may depend on consecutive
-        numbers, so it is tried with those too.
+        The shortening makes the epoch and step numbers jump to their last values. A script with its
+        own loop may fail on such a jump, so it is tried again with consecutive numbers. If that
+        works, the marker file stays, and the learners count in the same way.
         """
         outcome = self._run("alone", ())
         has_own_loop = any(trace.steps and not trace.is_trainer for trace in outcome.traces)
@@ -113,7 +119,8 @@ class Runner:
         outcome.warnings = [text.removeprefix("WARNING: ") for text in found]
         with suppress(FileNotFoundError):
             problems = json.loads((folder / "summary.json").read_bytes())["problems"]
-            # The check or the learners themselves find the other differences that a run reports.
+            # Take only the problem that the scripts validate differently. The check or the
+            # learners find the summary's other problems themselves.
             outcome.warnings += [
                 problem["text"] for problem in problems if "has validated" in problem["text"]
             ]
@@ -140,7 +147,7 @@ class Runner:
                 variables = Launch(check=str(traces)).variables()
                 status = _wait(sandbox.start(words, variables, start_new_session=True, **streams))
             written = sandbox.files.written()
-            files = {path: _line_count(kept) for path, kept in written.items()}
+            files = {path: _line_count(copy) for path, copy in written.items()}
         seconds = time.monotonic() - began_seconds
         outcome = Outcome(
             status, seconds, read_traces(traces), files, _last_lines(log.read_bytes())
@@ -191,12 +198,13 @@ def _last_lines(log: bytes) -> list[str]:
     lines = [*screen.feed(log[-SHOWN_BYTES_MAX:].decode(errors="replace")), *screen.finish()]
     starts = [number for number, line in enumerate(lines) if line.startswith("Traceback")]
     if starts and any("ChildFailedError" in line for line in lines[starts[-1] :]):
-        del lines[starts[-1] :]  # torchrun's own, which only says that a rank has failed
+        # The last traceback is torchrun's, and only says that a rank has failed.
+        del lines[starts[-1] :]
     return [line for line in lines if line.strip() and not NOISE.search(line)][-LAST_LINES:]
 
 
 def _line_count(path: Path) -> int | None:
-    """None for a file that is large, binary or unreadable."""
+    """The number of lines in a text file; None for a file that is large, binary or unreadable."""
     with suppress(OSError, UnicodeDecodeError):
         if path.stat().st_size > TEXT_BYTES_MAX:
             return None

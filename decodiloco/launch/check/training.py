@@ -31,17 +31,18 @@ class _WrongRate(NamedTuple):
 
 def training_differences(alone: Trace, run: Outcome) -> Iterator[str]:
     """Warnings about learning rates, rows, evaluations and length, each with its remedy."""
-    yield from _rates(alone, run)
-    yield from _rows(alone, run)
-    yield from _evaluations(alone, run)
-    yield from _end(alone, run)
-    yield from _mean_loss(alone, run)
+    yield from _wrong_rates(alone, run)
+    yield from _repeated_rows(alone, run)
+    yield from _wrong_evaluations(alone, run)
+    yield from _wrong_end(alone, run)
+    yield from _wrong_mean_loss(alone, run)
 
 
 def loss_differences(alone: Trace, run: Outcome) -> Iterator[str]:
-    """Finds a loss that depends on the number of rows, as a sum does.
+    """Notes a loss that changes with the number of rows in a batch, as a sum does.
 
-    It may be harmless, since only SGD follows the scale of the loss.
+    It compares the first losses of the script `alone` with those of the `run`, if the learners
+    there split each batch. This may be harmless, since only SGD follows the scale of the loss.
     """
     expected = _first_losses([alone])
     losses = _first_losses([trace for trace in run.traces if not trace.is_restart])
@@ -49,6 +50,7 @@ def loss_differences(alone: Trace, run: Outcome) -> Iterator[str]:
         return
     if not _is_split(alone, run) or min(*expected, *losses) <= 0:
         return
+    # Above 1 if the two ranges of losses do not overlap, whichever of them is the higher.
     gap_ratio = max(min(expected) / max(losses), min(losses) / max(expected))
     if gap_ratio > LOSS_RATIO_MIN:
         yield (
@@ -69,7 +71,7 @@ def _is_split(alone: Trace, run: Outcome) -> bool:
     return any(len(step.rows) < len(firsts[0].rows) for step in firsts)
 
 
-def _rates(alone: Trace, run: Outcome) -> Iterator[str]:
+def _wrong_rates(alone: Trace, run: Outcome) -> Iterator[str]:
     """Reports the largest difference of the first learner whose learning rates are wrong."""
     for trace in (*run.others, *run.main):
         wrong = [found for step in trace.steps if (found := _wrong_rate(step, alone))]
@@ -86,7 +88,11 @@ def _rates(alone: Trace, run: Outcome) -> Iterator[str]:
 
 
 def _wrong_rate(step: Step, alone: Trace) -> _WrongRate | None:
-    """A learning rate of this step that the script alone does not have near it, if there is one."""
+    """Compares a learner's learning rates at one step with those of the script `alone`.
+
+    Returns the first rate of a parameter group that is outside the range which the script alone has
+    at nearby steps, or None if all fit.
+    """
     near = [other for other in alone.steps if abs(other.number - step.number) <= NEAR_STEPS]
     of_epoch = [other for other in alone.steps if other.epoch == step.epoch]
     if all(other.rates == of_epoch[0].rates for other in of_epoch):  # a schedule by epoch
@@ -103,26 +109,25 @@ def _wrong_rate(step: Step, alone: Trace) -> _WrongRate | None:
     return None
 
 
-def _rows(alone: Trace, run: Outcome) -> Iterator[str]:
+def _repeated_rows(alone: Trace, run: Outcome) -> Iterator[str]:
     """Finds rows that are trained on twice: by two learners, or again after a restart."""
     expected = sum(len(step.rows) for step in alone.steps)
     rows = sum(len(step.rows) for trace in run.traces for step in trace.steps)
     if not expected:
         return
     first_starts = [trace for trace in run.traces if not trace.is_restart]
-    # What the script repeats alone, between its even and its odd steps.
+    # A small dataset repeats rows by chance. Measure that between the even and the odd ones of
+    # the first eight steps alone.
     by_chance = _repeated_fraction(alone.steps[0:8:2], alone.steps[1:8:2])
     advice = "seed the generator that draws them with `SEED + session.incarnation`, after the join"
     for learner, other in combinations(first_starts, 2):
-        if (
-            _repeated_fraction(learner.steps[:2], other.steps[:2])
-            > by_chance + REPEATED_FRACTION_MIN
-        ):
+        repeated = _repeated_fraction(learner.steps[:2], other.steps[:2])
+        if repeated > by_chance + REPEATED_FRACTION_MIN:
             if alone.has_loader:
                 advice = "train on the loader that `session.epochs()` hands out, and on no other"
             yield f"learners {learner.learner} and {other.learner} train on the same rows; {advice}"
             return
-    if len(run.main) > 1 and not alone.has_loader:
+    if run.was_restarted and not alone.has_loader:
         first, restarted = run.main[:2]
         repeated = _repeated_fraction(first.steps[:4], restarted.steps[:4])
         if repeated > by_chance + REPEATED_FRACTION_MIN:
@@ -143,7 +148,7 @@ def _repeated_fraction(steps: Sequence[Step], other_steps: Sequence[Step]) -> fl
     return sum(row in known for row in fewer) / (len(fewer) or 1)
 
 
-def _evaluations(alone: Trace, run: Outcome) -> Iterator[str]:
+def _wrong_evaluations(alone: Trace, run: Outcome) -> Iterator[str]:
     """Finds evaluations that bypass the session, or that a learner does at most half as often."""
     if alone.own_evaluation:
         yield (
@@ -161,17 +166,24 @@ def _evaluations(alone: Trace, run: Outcome) -> Iterator[str]:
         )
 
 
-def _mean_loss(alone: Trace, run: Outcome) -> Iterator[str]:
-    """Finds a variable with the first epoch's mean loss alone, and only a part of it in a run."""
+def _wrong_mean_loss(alone: Trace, run: Outcome) -> Iterator[str]:
+    """Warns of a script that divides an epoch's summed loss by the whole dataset's length.
+
+    A learner sees only its part of the data, so such a mean is too small there. It is recognized as
+    a variable (of `epoch_numbers`) that equals the first epoch's mean loss in the script `alone`,
+    and is clearly less in a learner.
+    """
     if not (alone.has_loader and run.others):
         return
     other = run.others[0]  # the main learner takes a few larger batches, to time them
     for name in alone.epoch_numbers:
-        ratio = _over_mean_loss(name, alone)
-        # A divisor that is the length of the dataset has not been shortened.
-        means = 1.0, alone.pass_fraction
-        is_mean = any(math.isclose(ratio, mean, rel_tol=MEAN_TOLERANCE) for mean in means)
-        if is_mean and 0 < _over_mean_loss(name, other) < PART_OF_MEAN_MAX * ratio:
+        ratio = _ratio_to_mean_loss(name, alone)
+        # A mean has the ratio 1. But the check's epoch covers only `pass_fraction` of the data,
+        # so a sum that is divided by the whole dataset's length has that fraction as its ratio.
+        mean_ratios = 1.0, alone.pass_fraction
+        is_mean = any(math.isclose(ratio, mean, rel_tol=MEAN_TOLERANCE) for mean in mean_ratios)
+        ratio_in_learner = _ratio_to_mean_loss(name, other)
+        if is_mean and 0 < ratio_in_learner < PART_OF_MEAN_MAX * ratio:
             yield (
                 f"`{name}` is {alone.epoch_numbers[name]:.3g} after the first epoch alone, and "
                 f"{other.epoch_numbers[name]:.3g} in a learner, which sees only its part of "
@@ -179,14 +191,14 @@ def _mean_loss(alone: Trace, run: Outcome) -> Iterator[str]:
             )
 
 
-def _over_mean_loss(name: str, trace: Trace) -> float:
+def _ratio_to_mean_loss(name: str, trace: Trace) -> float:
     """A variable divided by the first epoch's mean loss; 0 if either is unknown."""
     first_epoch = (step for step in trace.steps if step.epoch == trace.steps[0].epoch)
     losses = [step.loss for step in first_epoch if step.loss]
     return trace.epoch_numbers.get(name, 0) * len(losses) / (sum(losses) or math.inf)
 
 
-def _end(alone: Trace, run: Outcome) -> Iterator[str]:
+def _wrong_end(alone: Trace, run: Outcome) -> Iterator[str]:
     """Finds a training that ends at another step in the run than alone."""
     lasts = [trace.steps[-1] for trace in run.traces if trace.steps]
     if not (lasts and alone.steps):

@@ -10,20 +10,28 @@ from decodiloco.launch.check.outcomes import Outcome
 from decodiloco.session.check.trace import Trace, Variable
 
 COUNT_RATIO_MAX = 1.4  # a kill repeats some steps, and a restart may skip some
+SHARED_STATES_MAX = 2  # that a random generator may have in common between two learners
 
 
 def variable_differences(alone: Trace, run: Outcome) -> Iterator[str]:
-    """Warnings about variables that change what the script does, each with its remedy."""
+    """Yields warnings about the script's variables that go wrong in a run, with remedies.
+
+    A variable that a restart resets matters if its value "decides" something in the script, and it
+    is not declared in the `state` that checkpoints keep.
+    """
     for name, variable in lost_variables(run).items():
         if variable.use == "decides" and not variable.is_declared:
             yield _lost_variable_text(name, variable, alone)
-    for trace in run.others[:1]:
-        yield from _declared_state(alone, trace)
-    yield from _draws(alone, run)
+    if run.others:  # one learner that was not killed is enough
+        yield from _unshared_state(alone, run.others[0])
+    yield from _repeated_draws(alone, run)
 
 
-def harmless_losses(run: Outcome) -> Iterator[str]:
-    """One line for all variables that a restart resets without another effect."""
+def harmless_resets(run: Outcome) -> Iterator[str]:
+    """Yields one note for all variables that a restart resets, but that are only logged.
+
+    Those that the script has declared in the `state` of its checkpoints are left out.
+    """
     lost = lost_variables(run).items()
     names = [
         f"`{name}`"
@@ -39,7 +47,7 @@ def harmless_losses(run: Outcome) -> Iterator[str]:
 
 def lost_variables(run: Outcome) -> dict[str, Variable]:
     """By name, the variables that had changed before the kill, and that the restart has reset."""
-    if len(run.main) < 2:
+    if not run.was_restarted:
         return {}
     killed, restarted = run.main[:2]
     return {
@@ -50,7 +58,12 @@ def lost_variables(run: Outcome) -> dict[str, Variable]:
 
 
 def _is_lost(killed: Variable, restarted: Variable) -> bool:
-    """Whether a variable had changed before the kill, and starts over after the restart."""
+    """Whether a variable had changed before the kill, and starts over after the restart.
+
+    `killed` and `restarted` record the same variable in the two starts: `first` is its value or
+    checksum when the loop began, and `values` are the later ones. Random generators are checked
+    elsewhere.
+    """
     later = {*killed.values} - {killed.first}
     if killed.kind == "generator" or not later:
         return False
@@ -61,7 +74,7 @@ def _is_lost(killed: Variable, restarted: Variable) -> bool:
 
 def _lost_variable_text(name: str, variable: Variable, alone: Trace) -> str:
     """The warning for a variable that a restart resets, with the remedy for its kind."""
-    key = re.findall(r"\w+", name)[-1]
+    key = re.findall(r"\w+", name)[-1]  # such as "best" for `self.best`
     if variable.kind == "trained":
         return _unmerged_text(name)
     if variable.kind == "count" and _counts_steps(alone.variables.get(name)):
@@ -94,10 +107,12 @@ def _counts_steps(variable: Variable | None) -> bool:
     return is_rising and 2 * len({*values}) > len(values) > 2
 
 
-def _declared_state(alone: Trace, other: Trace) -> Iterator[str]:
+def _unshared_state(alone: Trace, other: Trace) -> Iterator[str]:
     """Finds variables of `state` that are wrong because each learner has its own.
 
-    `state` survives a restart, but is not shared between learners.
+    `state` is the dict that the script has declared for its checkpoints. It survives a restart, but
+    is not shared between learners. So a trained module in it is never merged, and a step counter in
+    it rises less in the learner `other` than in the script `alone`.
     """
     for name, variable in other.variables.items():
         expected = alone.variables.get(name)
@@ -115,8 +130,12 @@ def _declared_state(alone: Trace, other: Trace) -> Iterator[str]:
                 )
 
 
-def _draws(alone: Trace, run: Outcome) -> Iterator[str]:
-    """Finds random generators that go through the same states in two learners."""
+def _repeated_draws(alone: Trace, run: Outcome) -> Iterator[str]:
+    """Warns of random generators that draw the same numbers in two learners.
+
+    A generator's `values` are checksums of its state at each step. Only one that the script `alone`
+    uses in most steps is compared.
+    """
     first_starts = [trace for trace in run.traces if not trace.is_restart]
     for name, variable in alone.variables.items():
         changes_with_most_steps = 2 * len({*variable.values}) > len(alone.steps)
@@ -125,8 +144,9 @@ def _draws(alone: Trace, run: Outcome) -> Iterator[str]:
         states = [
             {*trace.variables[name].values} for trace in first_starts if name in trace.variables
         ]
-        if any(len(own & other) > 2 for own, other in combinations(states, 2)):
-            label = f"`{name}`" if " " not in name else name
+        shared_counts = (len(own & other) for own, other in combinations(states, 2))
+        if any(count > SHARED_STATES_MAX for count in shared_counts):
+            label = f"`{name}`" if " " not in name else name  # with a space it is a description
             yield (
                 f"{label} draws the same numbers in each learner; after the join, seed it with "
                 "`SEED + session.incarnation`"

@@ -11,7 +11,11 @@ from decodiloco.monitor.status.report import StatusReport
 
 
 def fault_values(progress: RunProgress, report: StatusReport) -> dict[str, Any]:
-    """The summary's values about planned faults; empty for a run without any."""
+    """The summary's values about planned faults; empty for a run without any.
+
+    Lost steps are those whose updates were never merged, plus those that killed learners had not
+    yet reported on the tape. An event's `hardship` is the kind of its fault.
+    """
     if not (progress.injected_faults or progress.missed_faults):
         return {}
     merged_fractions = {row["learner"]: row["share_merged"] or 0.0 for row in report["learners"]}

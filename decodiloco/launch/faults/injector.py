@@ -35,9 +35,12 @@ FAULT_POLL_SECONDS = 0.02  # for the place of a planned fault; then: another loo
 FAULT_GAP_SECONDS_MAX = 60.0  # for a tape's next fault, if the run cannot advance; then: it comes
 # For an injected fault to be recorded; then: the command fails; see the logs.
 FAULT_TAPE_SECONDS_MAX = 120.0
+NEWEST_FAULTS = 8  # on the tape, among which one that was just sent is looked for
 
 
-def hold_absent(supervisor: Supervisor, size: ClusterSize, faults: Sequence[Fault]) -> None:
+def hold_absent_learners(
+    supervisor: Supervisor, size: ClusterSize, faults: Sequence[Fault]
+) -> None:
     """Makes late and spot learners wait before their join. Call it before the learners start."""
     absent = *late_joiners(faults), *size.spot_ids
     for id_ in size.learner_ids:
@@ -66,14 +69,18 @@ class FaultInjector:
         self._began_seconds = time.monotonic()
         self._paused: set[str] = set()
         self._faults = pending_faults(size.faults, progress.state)
-        self._due_merges: list[int] = []  # at which each of them has become due, so far
-        progress.missed_faults = len(self._faults)
-        hold_absent(supervisor, size, self._faults)
+        self._due_merges: list[int] = []  # for each fault that is due, the merge since which it is
+        progress.missed_faults = len(self._faults)  # each counts as missed until it is injected
+        hold_absent_learners(supervisor, size, self._faults)
         if passed := len(size.faults) - len(self._faults):
             note(f"the run has passed {passed} of the planned faults, which are left out")
 
     async def run(self) -> None:
-        """Injects faults until the run ends. Learners that are down then get the final model."""
+        """Injects the planned faults, and the comings and goings of spot learners, until the end.
+
+        Once the run is closing, paused learners resume. Once it is closed, learners that are held
+        down are released, so that they fetch the final model.
+        """
         progress = self._progress
         size = self._size
         async with asyncio.TaskGroup() as group:
@@ -85,7 +92,7 @@ class FaultInjector:
             for task in tasks:
                 task.cancel()
         for id_ in sorted(self._paused):
-            self._act(Fault("resume", id_), id_)
+            self._carry_out(Fault("resume", id_), id_)
         await self._until(lambda: progress.state.closed is not None)
         for id_ in size.learner_ids:
             self._supervisor.set_held(process_name(id_), False)
@@ -95,16 +102,21 @@ class FaultInjector:
         for fault in faults:
             await asyncio.sleep(fault.seconds - self._elapsed_seconds())
             await self._record(fault, fault.target)  # a learner that is still loading delays nobody
-            self._act(fault, fault.target)
+            self._carry_out(fault, fault.target)
 
     async def _follow_schedule(self) -> None:
-        """Injects each fault at its place. Afterwards, brings all back if the run cannot go on."""
+        """Injects each planned fault when it is due, and counts those that come late.
+
+        If too few learners are left afterwards for the run to go on, it brings all of them back.
+        """
         for number, fault in enumerate(self._faults):
+            # A fault's place is the merge, or the fraction of the run, at which it is due.
             has_same_place = number > 0 and fault.place == self._faults[number - 1].place
-            await self._wait_for_place(fault, has_same_place)
+            await self._wait_until_due(fault, has_same_place)
             if await self._inject(fault):
                 self._progress.missed_faults -= 1
-                self._progress.late_faults += self._is_late(number)
+                if self._is_late(number):
+                    self._progress.late_faults += 1
         await self._until(self._is_stuck)
         self._note("the tape ends with too few learners to finish the run, so all return")
         for id_ in self._down_learners():
@@ -117,24 +129,24 @@ class FaultInjector:
         state = self._progress.state
         return state.step - self._due_merges[number] > len(state.fragments)
 
-    async def _wait_for_place(self, fault: Fault, has_same_place: bool) -> None:
-        """Waits until the run has reached the fault's place, or cannot advance to it.
+    async def _wait_until_due(self, fault: Fault, has_same_place: bool) -> None:
+        """Waits until the run has progressed as far as the fault's plan says, or is stuck before.
 
-        A fault with the same place as the one before also waits for their recorded distance in
-        time, but at most until two more merges.
+        If the fault before was planned for the same progress (`has_same_place`), this one also
+        keeps its recorded distance in time from it, but at most until two more merges.
         """
         gap_seconds = fault.gap_rounds * pace_of(self._progress.state).pace_seconds
         deadline_seconds = time.monotonic() + min(gap_seconds, FAULT_GAP_SECONDS_MAX)
-        merge = self._progress.state.step
+        first_merge = self._progress.state.step
 
-        def is_there() -> bool:
+        def is_due() -> bool:
             state = self._progress.state
             if time.monotonic() >= deadline_seconds:
                 return fault.is_due(state) or self._is_stuck()
-            is_apart = not has_same_place or state.step > merge + 1
-            return fault.is_due(state) and is_apart
+            is_two_merges_later = state.step >= first_merge + 2
+            return fault.is_due(state) and (is_two_merges_later or not has_same_place)
 
-        await self._until(is_there)
+        await self._until(is_due)
 
     async def _inject(self, fault: Fault) -> bool:
         """Records the fault and carries it out. Returns False if its target is not in the run.
@@ -142,7 +154,9 @@ class FaultInjector:
         It first waits for a target that is still starting.
         """
         is_gone = partial(self._is_gone, fault.target)
-        await self._until(lambda: self._is_out(fault.target) or self._target(fault) is not None)
+        await self._until(
+            lambda: self._will_not_run(fault.target) or self._target(fault) is not None
+        )
         target = self._target(fault)
         if target is None:
             self._note(f"WARNING: no {fault.kind} of {fault.target}: it neither trains nor leads")
@@ -150,13 +164,18 @@ class FaultInjector:
         await self._record(fault, target)
         earlier = self._incarnation_of(target)
         is_joining = fault.kind == "join" and self._supervisor.is_held(process_name(target))
-        self._act(fault, target)
-        if is_joining:  # the next fault must not overtake it
+        self._carry_out(fault, target)
+        if is_joining:  # wait for its new incarnation, or the next fault could overtake the join
             await self._until(lambda: is_gone() or self._incarnation_of(target) != earlier)
         return True
 
     async def _record(self, fault: Fault, target: str) -> None:
-        """Sends the fault's event, and waits until it is on the tape. Raises TransientError."""
+        """Sends an event that announces the fault, and waits until it is on the tape.
+
+        Among the event's fields, `life` and `said` are the sender's incarnation and
+        sequence number, `hardship` is the kind of fault, and `seed` has its merge. Raises
+        TransientError if no syncer records it.
+        """
         is_by_merge = fault.merge and fault.fraction is None
         async with self._recording:
             self._sequence_number += 1
@@ -170,13 +189,19 @@ class FaultInjector:
             )
             await self._inbox.send(event)
             recorded = self._progress.injected_faults
-            if not await self._until(lambda: event in recorded[-8:], FAULT_TAPE_SECONDS_MAX):
+            is_recorded = await self._until(
+                lambda: event in recorded[-NEWEST_FAULTS:], FAULT_TAPE_SECONDS_MAX
+            )
+            if not is_recorded:
                 raise TransientError(
                     f"{fault.kind} of {target}: no syncer recorded it on the tape; see logs/"
                 )
 
-    def _act(self, fault: Fault, target: str) -> None:
-        """Sends the fault's signal to the target, and holds or releases its next start."""
+    def _carry_out(self, fault: Fault, target: str) -> None:
+        """Sends the fault's signal to the target, and keeps it down or lets it return.
+
+        A learner that is held is restarted as usual, but waits before it joins the run.
+        """
         supervisor = self._supervisor
         name = process_name(target)
         if fault.stays_down or fault.kind == "join":
@@ -197,7 +222,11 @@ class FaultInjector:
                 supervisor.signal_all(name, signal.SIGCONT)
 
     def _target(self, fault: Fault) -> str | None:
-        """The id of the process to strike: one that was started here, and is in the run."""
+        """The id of the process that the fault applies to now; None while there is none.
+
+        A fault may name a role, such as the leading syncer. Only a process that was started here
+        and is in the run is chosen.
+        """
         if fault.kind in ("join", "resume") or fault.target in self._paused:
             return fault.target
         learners = [id_ for id_ in self._progress.live_learners if self._is_running(id_)]
@@ -210,7 +239,7 @@ class FaultInjector:
         is_in_run = id_ not in self._progress.starting and not self._supervisor.is_held(name)
         return is_in_run and self._supervisor.pid(name) is not None
 
-    def _is_out(self, id_: str) -> bool:
+    def _will_not_run(self, id_: str) -> bool:
         """Whether it is no use to wait for this process to train or lead."""
         is_standby = id_ in syncer_ids(self._size.syncers) and self._progress.leader is not None
         return is_standby or self._is_gone(id_) or self._supervisor.is_held(process_name(id_))
@@ -226,7 +255,11 @@ class FaultInjector:
         ]
 
     def _is_stuck(self) -> bool:
-        """Whether the run cannot advance until a learner returns."""
+        """Whether the run cannot advance until a learner that a fault keeps down returns.
+
+        That is so if fewer learners work than a merge needs, or too few can join for merging to
+        begin.
+        """
         state = self._progress.state
         down = self._down_learners()
         if any(learner.speed == IDLE_SPEED for learner in state.live_learners):

@@ -34,7 +34,11 @@ class RecordedFaults:
     learners: tuple[str, ...]
 
     def for_learners(self, ids: Sequence[str]) -> tuple[Fault, ...]:
-        """The faults with these ids as targets. Raises UsageError if they are too few."""
+        """The recorded faults, with their targets renamed to the learner `ids` of a new run.
+
+        The recorded names stay if the new run has them all. Raises UsageError if it has too few
+        learners.
+        """
         if len(self.learners) > len(ids):
             raise UsageError(
                 f"--faults: the tape has {len(self.learners)} learners, but this command starts "
@@ -86,7 +90,7 @@ class _Found(NamedTuple):
 class _Learner:
     """What the tape has shown of a learner since its last join."""
 
-    heard: _Place  # its last message
+    last_heard: _Place  # its last message
     tokens: int = 0
     is_down: bool = False
     is_lost: bool = False
@@ -108,16 +112,19 @@ class _FaultReader:
     """Collects faults from a tape's records, in one pass."""
 
     def __init__(self, end: EndConfig | None, learners_expected: int) -> None:
-        self._end = end
+        self._end = end  # the run's length, of which each fault is placed at a fraction
         self._learners_expected = learners_expected
-        self._place = _Place()
+        self._place = _Place()  # how far the run is at the record that was read last
         self._closing_position: int | None = None
         self._learners: dict[str, _Learner] = {}
         self._found: list[_Found] = []
         self._has_leader = False
 
     def read(self, record: Envelope) -> None:
-        """Takes the next record: advances the run's place, and notes a fault that it shows."""
+        """Reads the tape's next record: notes how far the run is, and any fault that it shows.
+
+        A `_Place` is a point in the run: its position on the tape, time, merges and tokens.
+        """
         self._place = self._place._replace(position=record.position, seconds=record.time_seconds)
         match event := record.event:
             case events.RoundOpened(tokens=tokens, pace_seconds=seconds):
@@ -127,13 +134,13 @@ class _FaultReader:
             case events.SettingsChanged() if any(
                 value.key.startswith("end.") for value in event.values
             ):
-                self._end = None  # a length that has changed is no measure; see the closing
+                self._end = None  # the length has changed, so take the tokens at the closing
             case events.RunClosing() if self._closing_position is None:
                 self._closing_position = record.position
                 if self._end is None and event.reason != "asked":
                     self._end = EndConfig(tokens=max(1, self._place.tokens))
             case events.SyncerTookOver():
-                if self._has_leader:
+                if self._has_leader:  # any takeover but the first means that a syncer has died
                     self._found.append(_Found(self._place, "kill", LEADER))
                 self._has_leader = True
             case events.HardshipInjected() if event.speaker == SENDER:
@@ -146,10 +153,15 @@ class _FaultReader:
                     self._on_event(str(name), event)
 
     def finish(self) -> RecordedFaults:
-        """The faults before the run's closing, in order. A learner that stays lost was killed."""
+        """Returns the faults that were found before the run's closing, in the tape's order.
+
+        A learner that stays lost counts as killed at its last message. Each fault gets the fraction
+        of the run at which it happened, and its time since the fault before in rounds, so that it
+        can be repeated in a run of another length and speed.
+        """
         for name, learner in self._learners.items():
             if learner.is_lost and not learner.is_paused:
-                self._take_down(name, "kill", learner.heard)
+                self._take_down(name, "kill", learner.last_heard)
         faults = []
         previous = None
         for place, kind, target in sorted(self._found, key=lambda found: found.place.position):
@@ -169,7 +181,10 @@ class _FaultReader:
         return RecordedFaults(tuple(faults), tuple(self._learners))
 
     def _on_injected(self, event: events.HardshipInjected) -> None:
-        """Notes a fault that has an event of its own. A target that is no learner is the syncer."""
+        """Notes a fault that the launcher has injected and announced on the tape.
+
+        `event.hardship` is its kind. A target that is no known learner is the leading syncer.
+        """
         name = event.target
         learner = self._learners.get(event.target)
         match event.hardship:
@@ -184,23 +199,32 @@ class _FaultReader:
                 if event.hardship == "resume":
                     learner.resumed_seconds = self._place.seconds
                 learner.is_lost = False
-                learner.heard = self._place
+                learner.last_heard = self._place
                 kind = "pause" if learner.is_paused else "resume"
                 self._found.append(_Found(self._place, kind, name))
 
     def _on_joined(self, name: str) -> None:
-        """Notes a second or a late join, and the kill before it if the learner had not left."""
+        """Notes a learner's join as a fault if it is a return or a late arrival.
+
+        A learner that returns without having left must have been killed, at its last message.
+        """
         known = self._learners.get(name)
         if known is not None:
-            self._take_down(name, "kill", known.heard)
-        is_expected = len(self._learners) < self._learners_expected  # merges begin without it
+            self._take_down(name, "kill", known.last_heard)
+        # Merging may begin before an expected learner has joined, which is no fault.
+        is_expected = len(self._learners) < self._learners_expected
         is_late = bool(self._place.merge) and not is_expected
         if known is not None or is_late:
             self._found.append(_Found(self._place, "join", name))
         self._learners[name] = _Learner(self._place, known.tokens if known else 0)
 
     def _on_event(self, name: str, event: events.Event) -> None:
-        """Follows a learner's silences, tokens and departure. A silence that ends was a pause."""
+        """Derives faults from an event about a known learner, and counts the tokens it reports.
+
+        A learner that was declared lost and then sends again was paused in between, unless a known
+        fault explains its silence. One that leaves, or is removed for another reason than silence,
+        gets a "leave".
+        """
         learner = self._learners[name]
         if isinstance(event, events.LearnerLost) and event.reason == "silent":
             learner.is_lost = True
@@ -211,10 +235,10 @@ class _FaultReader:
             learner.tokens += gain
             self._place = self._place._replace(tokens=self._place.tokens + gain)
         if learner.is_lost and not learner.is_silence_explained:
-            self._found.append(_Found(learner.heard, "pause", name))
+            self._found.append(_Found(learner.last_heard, "pause", name))
             self._found.append(_Found(self._place, "resume", name))
         learner.is_lost = False
-        learner.heard = self._place
+        learner.last_heard = self._place
         if isinstance(event, events.LearnerLeft | events.LearnerLost):
             self._take_down(name, "leave", self._place)
 

@@ -86,7 +86,9 @@ def spot_faults(
 ) -> Iterator[Fault]:
     """The joins and leaves that make the number of spot learners follow `availability`.
 
-    They are endless unless that is constant. Spans that are over when their turn comes are skipped.
+    Each of its spans is a duration and the number of learners during it. The spans repeat, so the
+    faults are endless unless that number is constant. Spans that are over when their turn comes are
+    skipped.
     """
     is_constant = len({round(count) for length, count in availability.spans if length}) == 1
     present = 0
@@ -108,10 +110,12 @@ def spot_faults(
 def pending_faults(faults: Sequence[Fault], state: RunState) -> list[Fault]:
     """The faults that are still to come: a continued run may have passed some."""
     coming = [fault for fault in faults if not (state.step and fault.is_due(state))]
-    firsts = {fault.target: fault for fault in reversed(coming)}
-    # A new process is not paused.
+    first_of_target = {fault.target: fault for fault in reversed(coming)}
+    # A resume whose pause has passed is dropped too, since the restarted process is not paused.
     return [
-        fault for fault in coming if fault.kind != "resume" or fault is not firsts[fault.target]
+        fault
+        for fault in coming
+        if fault.kind != "resume" or fault is not first_of_target[fault.target]
     ]
 
 

@@ -45,10 +45,15 @@ class FolderCopy:
     def __init__(
         self, root: Path, command: Sequence[str], run_seconds: float, writable: Sequence[Path]
     ) -> None:
+        """Copies the working folder to `root`, and prepares the rules that confine `command` to it.
+
+        `run_seconds` is the Unix time of the run's creation.
+        """
         original = Path.cwd()
-        self._scratch = writable[0]
+        self._scratch = writable[0]  # it contains the copy, so it is not copied itself
         self._copy = root / "copy"
         self._folder = self._copy / original.relative_to(original.anchor)
+        # Files that the run may have written get real copies, and all others only links.
         written = _changed_paths(original, run_seconds - 3600 * LOADING_HOURS, self._scratch)
         # A script that is a link would find the original folder by its `__file__`.
         copied = {original, *written, *map(Path, named_files(command))}
@@ -58,7 +63,7 @@ class FolderCopy:
         self._copied_seconds = self._copy.stat().st_mtime
         words = [word.replace(f"{original}/", f"{self._folder}/") for word in command[1:]]
         self.command = [command[0], *words]
-        # Not below `root`: a loader's workers put sockets there, whose paths may have 104 bytes.
+        # TMPDIR is not below `root`, since a loader's sockets need paths of at most 104 bytes.
         self._temporary = tempfile.TemporaryDirectory(prefix="", ignore_cleanup_errors=True)
         self.variables = {"PWD": str(self._folder), "TMPDIR": self._temporary.name}
         devices = [path for path in Path("/dev").iterdir() if not original.is_relative_to(path)]
@@ -134,6 +139,7 @@ def _allow_only(writable: Iterable[Path]) -> int | None:
     if version < 1:
         return None
     rights = WRITE_RIGHTS[min(version, max(WRITE_RIGHTS))]
+    # The packed bytes are the kernel's `landlock_ruleset_attr` and `landlock_path_beneath_attr`.
     ruleset: int = syscall(CREATE_RULESET, struct.pack("=Q", rights), struct.calcsize("=Q"), 0)
     for path in writable:
         with suppress(OSError):  # a cache may not exist

@@ -110,4 +110,5 @@ def _caches() -> list[Path]:
     apart += [
         cache for cache in existing if folder == Path.home() and cache.is_relative_to(user_cache)
     ]
-    return [*apart, *Path(decodiloco.__file__).parent.resolve().rglob("__pycache__")]  # our kernels
+    compiled_kernels = Path(decodiloco.__file__).parent.resolve().rglob("__pycache__")
+    return [*apart, *compiled_kernels]

@@ -52,6 +52,7 @@ class Overlay:
     """
 
     def __init__(self, folder: Path, writable: Sequence[Path]) -> None:
+        """Plans the mounts of a new root that shows the whole file system; `enter` makes them."""
         self.variables: dict[str, str] = {}
         self._folder = folder
         self._root = folder / "root"
@@ -60,15 +61,22 @@ class Overlay:
         self._mounts: list[Mount] = []
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._rebuild(Path("/"))
+        # /dev stays writable, so a working folder in /dev/shm needs an overlay of its own.
         if self._working_folder.is_relative_to(SHARED_MEMORY):
             self._add_layer(Path(*self._working_folder.parts[: len(SHARED_MEMORY.parts) + 1]))
         self._mounts += [Mount(path, is_writable=True) for path in writable]
-        self._rebuilt = {path: path.stat().st_mtime_ns for path in _files_below(self._root)}
-        if os.geteuid():
-            self._own_parents()
+        self._rebuilt_mtimes_ns = {
+            path: path.stat().st_mtime_ns for path in _files_below(self._root)
+        }
+        if os.geteuid() != 0:  # not root
+            self._create_writable_folders()
 
     def enter(self) -> None:
-        """Makes the view the root of a new process, before its command. Raises OSError."""
+        """Mounts the sandbox's file system, and makes it this process's root. Raises OSError.
+
+        Call it in a new process, before its command. A folder that cannot get an overlay is bound
+        read-only, unless it contains the working folder.
+        """
         is_privileged = self._unshare()
         self._mount("none", Path("/"), RECURSIVE | PRIVATE)
         for mount in self._mounts:
@@ -91,7 +99,7 @@ class Overlay:
         files = {
             "/" / path.relative_to(self._root): path
             for path in _files_below(self._root)
-            if self._rebuilt.get(path) != path.stat().st_mtime_ns
+            if self._rebuilt_mtimes_ns.get(path) != path.stat().st_mtime_ns
         }
         for mount in self._mounts:
             if mount.layer is not None:
@@ -105,7 +113,10 @@ class Overlay:
         return self._root / path.relative_to("/")
 
     def _rebuild(self, folder: Path) -> None:
-        """Gives the new root a folder with the same entries."""
+        """Recreates `folder` below the sandbox's root, entry by entry.
+
+        If it may not be listed, at least the entry that leads to the working folder is added.
+        """
         self._below_root(folder).mkdir(parents=True)
         with suppress(PermissionError):
             for entry in sorted(folder.iterdir()):
@@ -115,7 +126,7 @@ class Overlay:
                     self._add(entry)
         if self._working_folder.is_relative_to(folder) and folder != self._working_folder:
             next_folder = Path(*self._working_folder.parts[: len(folder.parts) + 1])
-            if not self._below_root(next_folder).exists():  # `folder` cannot be listed
+            if not self._below_root(next_folder).exists():  # `folder` could not be listed
                 self._add(next_folder)
 
     def _add(self, path: Path) -> None:
@@ -133,6 +144,7 @@ class Overlay:
             target.mkdir()
             self._mounts.append(Mount(path, is_writable=True))
         elif any(path in point.parents for point in self._mount_points):
+            # An overlay would hide the file systems that are mounted below this folder.
             self._rebuild(path)
         else:
             target.mkdir()
@@ -144,10 +156,11 @@ class Overlay:
         (layer / "work").mkdir()
         self._mounts.append(Mount(source, layer))
 
-    def _own_parents(self) -> None:
-        """Creates the folders that this user may write in the upper layers, with their parents.
+    def _create_writable_folders(self) -> None:
+        """Creates each folder that this user may write in its overlay's upper (writable) layer.
 
-        A user namespace cannot copy another user's folder to an upper layer.
+        The kernel would copy a folder and its parents there at the first write. But in a user
+        namespace it cannot copy a parent that belongs to another user.
         """
         layers = {mount.source: mount.layer for mount in self._mounts if mount.layer}
         searched = [path for path in layers if path.parts[1] not in SYSTEM_FOLDERS]
@@ -159,7 +172,7 @@ class Overlay:
 
     def _unshare(self) -> bool:
         """Moves this process to a mount namespace. Returns False if that took a user namespace."""
-        if not self._libc.unshare(NEW_MOUNTS):
+        if self._libc.unshare(NEW_MOUNTS) == 0:  # it succeeds only with privileges
             return True
         user = os.geteuid()
         group = os.getegid()
@@ -174,13 +187,16 @@ class Overlay:
         target = self._below_root(mount.source)
         if mount.layer is not None:
             layers = mount.source, mount.layer / "upper", mount.layer / "work"
+            # Commas, colons and backslashes have a meaning in mount options, so escape them.
             lower, upper, work = (re.sub(r"([,:\\])", r"\\\1", str(path)) for path in layers)
+            # Without privileges, an overlay can keep its marks only in `user.` attributes.
             attributes = "redirect_dir=on" if is_privileged else "userxattr"
             options = f"lowerdir={lower},upperdir={upper},workdir={work},{attributes}"
             self._mount("overlay", target, 0, options)
             return
         self._mount(str(mount.source), target, BIND | RECURSIVE)
         if not mount.is_writable:
+            # A bind mount becomes read-only by a remount, which must repeat its locked flags.
             locked = os.statvfs(target).f_flag & LOCKED_FLAGS
             self._mount("none", target, REMOUNT | BIND | READ_ONLY | locked)
 
@@ -227,7 +243,10 @@ def _is_own(path: Path) -> bool:
 
 
 def _writable_below(tops: Sequence[Path]) -> Iterator[Path]:
-    """Folders that this user may write, within those of other users. Nearest first."""
+    """Yields the folders that this user may write, searching breadth first from `tops`.
+
+    It descends only into folders of other users, and gives up after a fixed number of folders.
+    """
     queue = deque(tops)
     for _ in range(SEARCHED_FOLDERS_MAX):
         if not queue:

@@ -121,11 +121,11 @@ def test_a_guest_sees_each_event_once_its_progress_and_a_summary(tmp_path):
     events = joined("b"), closing(), left("b", reason="finished", global_step=128)
 
     replace(REPORT, records=records(*events[:1])).write(path)
-    view.look()
+    view.refresh()
     now[0] = 10.0
-    view.look()
+    view.refresh()
     replace(REPORT, records=records(*events), digest="ab" * 32, step=128).write(path)
-    view.look()
+    view.refresh()
     view.show_summary()
 
     assert out.getvalue().splitlines() == [
@@ -145,10 +145,10 @@ def test_a_guest_whose_learner_has_died_is_silent_and_a_damaged_report_is_none(t
     out, now, path = io.StringIO(), [0.0], tmp_path / "report"
     view = LearnerView("b", path, Display(out, lambda: now[0], is_for_script=True))
     replace(REPORT, expiry_seconds=0.0).write(path)
-    view.look()
+    view.refresh()
     path.write_bytes(b"\xc1")
 
     now[0] = 10.0
-    view.look()
+    view.refresh()
 
     assert out.getvalue().endswith("b: step 70, silent\n")

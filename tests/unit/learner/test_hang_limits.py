@@ -81,7 +81,7 @@ def test_a_night_of_suspension_is_no_hang():
 def verdicts(policy, stages, touched, seconds=10_000):
     """Of a script whose stage file does not change, by the second at which each comes."""
     pauses = ScriptPauses(policy)
-    findings = {second: pauses.look(stages, touched, 1.0) for second in range(seconds)}
+    findings = {second: pauses.advance(stages, touched, 1.0) for second in range(seconds)}
     return {second: finding.verdict for second, finding in findings.items() if finding}
 
 
