@@ -256,7 +256,7 @@ def _with_faults(
             "times.lost_seconds); use --kill, or write a tape with `replay goodput --tape`"
         )
     place = "merges" if faults[0].fraction is None else "progress"
-    notify(f"repeating the tape's faults ({len(faults)}, with returns) at the same {place}")
+    notify(f"repeating the tape's {len(faults)} failures and returns at the same {place}")
     return replace(size, faults=faults)
 
 

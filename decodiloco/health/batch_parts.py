@@ -62,7 +62,7 @@ def _optimizer_changes(part: BatchPart) -> str:
         text += ", with less momentum"
     if part.decay_factor != 1:
         text += " and weight decay"
-    return f"{text} (scale_optimizer=false turns that off)" if text else ""
+    return f"{text} (--set scale_optimizer=false turns that off)" if text else ""
 
 
 def _norm_cost(part: BatchPart) -> str:

@@ -307,7 +307,10 @@ def _check_length(
     for name, value in given.items():
         is_number = isinstance(value, Real) and 0 <= float(value) < math.inf
         if not (is_number and (value or is_alone(config))):
-            raise UsageError(f"decodiloco.join: {name} must be a number above 0, got {value!r}")
+            raise UsageError(
+                f"decodiloco.join: {name} must be a number above 0, got {value!r}. For a loop "
+                "without an end, give more than you will need, and stop it with Ctrl-C"
+            )
     forms = ([], ["steps", "tokens_per_step"]) if data is None else (["epochs"], ["steps"])
     if [*given] not in forms:
         raise UsageError(

@@ -82,7 +82,11 @@ def test_a_failure_after_the_restart_is_shown_with_its_cause():
 
 
 def test_a_warning_of_both_learners_is_listed_once():
-    assert check(*BRIEF, "--warns")[:2] == (1, {"warnings": ["a finding"], "notes": []})
+    status, report, _ = check(*BRIEF, "--warns")
+
+    [note] = report["notes"]
+    assert (status, report["warnings"]) == (1, ["a finding"])
+    assert note.startswith("the loop did not call `session.evaluate`")
 
 
 def test_a_failure_of_any_learner_ends_the_check():

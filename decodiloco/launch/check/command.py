@@ -27,8 +27,8 @@ from streams.sanitize import sanitize
 
 INNER_STEPS = 4  # so that each of the few epochs has merges
 ALONE_NOTE = (
-    "running the script alone, for a few steps; its evaluations repeat their first result, and a "
-    "sandbox takes the files that it writes, but not every upload"
+    "running the script alone, for a few steps. Its evaluations repeat their first result, and the "
+    "files that it writes are discarded; what it uploads may still be sent"
 )
 UNEVALUATED = "the script last evaluated merge"
 LOST_FOLDER = "give each start the same folder: write `folder = decodiloco.main_folder(folder)`"
@@ -132,7 +132,12 @@ def _warnings(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
     If the run `has_failed`, what the failure itself would cause is not compared.
     """
     [trace, *_] = alone.traces  # alone, the script starts only once
-    yield from (text for text in run.warnings if UNEVALUATED not in text)  # that is only a note
+    of_files = [] if has_failed else [*file_differences(alone, run)]
+    names_shared_file = any(text.startswith("every learner writes") for text in of_files)
+    for text in run.warnings:
+        is_repeated = names_shared_file and text.startswith("several learners write")
+        if not (is_repeated or UNEVALUATED in text):  # the second is only a note
+            yield text
     if trace.loads_late:
         yield (
             "the script changes its weights after `join`, so a restarted or late learner would "
@@ -142,7 +147,7 @@ def _warnings(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
     if has_failed:
         return
     yield from training_differences(trace, run)
-    yield from file_differences(alone, run)
+    yield from of_files
     ends_untrained = bool(run.main) and run.main[-1].ends_untrained
     if ends_untrained and not trace.ends_untrained:
         yield (
@@ -160,6 +165,11 @@ def _notes(alone: Outcome, run: Outcome, has_failed: bool) -> Iterator[str]:
     yield from loss_differences(alone.traces[0], run)
     if any(UNEVALUATED in text for text in run.warnings):  # it may not do that alone either
         yield "the script does not evaluate after its last step, so it never sees the final model"
+    if not (alone.traces[0].evaluations or alone.traces[0].is_trainer):
+        yield (
+            "the loop did not call `session.evaluate` in these few steps, so what follows an "
+            "evaluation was not checked; the check reaches it under `if session.every(n):`"
+        )
     if alone.status:
         yield (
             "the script's last lines fail alone too, perhaps since the training was shortened, "

@@ -19,6 +19,7 @@ from decodiloco.session.loops.handed_loader import LoaderProxy
 EPOCHS = 4
 PERIOD = 10  # optimizer steps of an epoch, and between two evaluations
 STEPS = EPOCHS * PERIOD
+ROUND_NUMBERS = [digit * 10**power for power in range(1, 12) for digit in (1, 2, 5)]
 
 
 class StatedLength(NamedTuple):
@@ -54,7 +55,7 @@ class Numbering(NamedTuple):
         period = (short + PERIOD // 2) // PERIOD
         if short + PERIOD // 2 >= self.short_steps:
             return short + self.steps - self.short_steps
-        return short + period * (self._round_steps - PERIOD)
+        return short + self._round_number(period) - period * PERIOD
 
     def batch(self, short: int) -> int:
         """For a number of `session.steps()`, several of which may make one step."""
@@ -68,12 +69,22 @@ class Numbering(NamedTuple):
         """For `session.every`."""
         return min(steps, PERIOD) if self.short_steps < self.steps else steps
 
+    def _round_number(self, period: int) -> int:
+        """The script's step at the end of this period, such as 200, 400 and then 1,000.
+
+        The last before the script's own end is as round as fits, for a rarer evaluation.
+        """
+        even = period * self._round_steps
+        if not period or (period + 1) * PERIOD < self.short_steps:
+            return even
+        later = (number for number in ROUND_NUMBERS if even <= number <= self.steps - 2 * PERIOD)
+        return max((number for number in later if number % self._round_steps == 0), default=even)
+
     @property
     def _round_steps(self) -> int:
         """The highest of 10, 20, 50, 100 ... that fits into the training once for each period."""
         most = self.steps // max(1, math.ceil(self.short_steps / PERIOD))
-        candidates = (digit * 10**power for power in range(1, 12) for digit in (1, 2, 5))
-        return max((each for each in candidates if each <= most), default=PERIOD)
+        return max((number for number in ROUND_NUMBERS if number <= most), default=PERIOD)
 
 
 def shorten(stated: StatedLength, accumulation: int) -> tuple[StatedLength, Numbering]:

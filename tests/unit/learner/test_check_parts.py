@@ -132,3 +132,9 @@ def test_last_lines_reach_only_this_machine():
         done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
 
     assert done.stderr.endswith(f"ConnectionRefusedError: {NO_NETWORK}\n")
+
+
+def test_a_rare_evaluation_is_reached_before_the_last_steps():
+    _, numbering = shorten(StatedLength(None, None, 1501), 1)
+
+    assert [numbering.step(short) for short in (0, 10, 20, 30, 40)] == [0, 200, 400, 1000, 1501]
