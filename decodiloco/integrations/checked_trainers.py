@@ -18,14 +18,17 @@ SCHEDULES = {
 }
 
 
-def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> None:
-    """Shortens a `transformers.Trainer`, and adds a callback that tells a `Trial` of its steps.
+def check_transformers(trainer: Any, shares_length: bool, state: dict[str, Any]) -> None:
+    """Prepares a `transformers.Trainer` for `up --check`, which compares short trial runs.
 
-    Call it before `train`. What the trainer does after each epoch, it then does every few steps.
+    It limits the training to a few steps, and adds a callback that records them in a `Trial`. What
+    the trainer does after each epoch, it then does every few steps. Call it before `train`. Raises
+    UsageError unless the trainer `shares_length` with other learners, since only such a script also
+    runs alone.
     """
     from transformers import TrainerCallback
 
-    if not is_shared:
+    if not shares_length:
         raise UsageError(CANNOT_RUN_ALONE)
     args = trainer.args
     args.max_steps = min(STEPS, args.max_steps) if args.max_steps > 0 else STEPS
@@ -46,7 +49,7 @@ def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> 
             self.steps.begin(trainer_state.global_step, trainer_state.max_steps)
 
         def on_optimizer_step(self, args: Any, trainer_state: Any, *_: Any, **given: Any) -> None:
-            self.steps.note(trainer_state.global_step + 1)
+            self.steps.note_step(trainer_state.global_step + 1)
 
         def on_evaluate(self, *_: Any, **given: Any) -> None:
             if hasattr(self, "steps"):
@@ -59,15 +62,17 @@ def check_transformers(trainer: Any, is_shared: bool, state: dict[str, Any]) -> 
 
 
 def check_lightning(
-    trainer: Any, kinds: Any, is_shared: bool, trained: Callable[[], UserModel]
+    trainer: Any, callback_types: Any, shares_length: bool, trained: Callable[[], UserModel]
 ) -> None:
-    """Shortens a Lightning trainer, and adds a callback that tells a `Trial` of its steps.
+    """Prepares a Lightning trainer for `up --check`, which compares short trial runs.
 
-    Call it in `setup`. `kinds` is the module of Lightning's callbacks.
+    It limits the training to a few steps, and adds a callback that records them in a `Trial`. Call
+    it in `setup`. `callback_types` is Lightning's module `callbacks`. Raises UsageError unless the
+    trainer `shares_length` with other learners, since only such a script also runs alone.
     """
-    if not is_shared:
+    if not shares_length:
         raise UsageError(CANNOT_RUN_ALONE)
-    _shorten_lightning(trainer, kinds)
+    _shorten_lightning(trainer, callback_types)
     steps: _TrainerSteps | None = None  # from the first batch on, when the optimizers exist
 
     def on_batch_start(*_: Any) -> None:
@@ -78,7 +83,7 @@ def check_lightning(
 
     def before_step(*_: Any) -> None:
         assert steps is not None
-        steps.note(trainer.global_step + 1)
+        steps.note_step(trainer.global_step + 1)
 
     def on_validation_end(*_: Any) -> None:
         if steps is not None:
@@ -88,7 +93,7 @@ def check_lightning(
         if steps is not None:
             steps.trial.end_loop(is_complete=True)
 
-    hooks = kinds.LambdaCallback(
+    hooks = callback_types.LambdaCallback(
         on_train_batch_start=on_batch_start,
         on_before_optimizer_step=before_step,
         on_validation_end=on_validation_end,
@@ -97,7 +102,7 @@ def check_lightning(
     trainer.callbacks = [*trainer.callbacks, hooks]
 
 
-def _shorten_lightning(trainer: Any, kinds: Any) -> None:
+def _shorten_lightning(trainer: Any, callback_types: Any) -> None:
     """Limits the trainer to a few short epochs, with a validation after each."""
     loop = trainer.fit_loop
     epochs = min(EPOCHS, loop.max_epochs) if (loop.max_epochs or 0) > 0 else EPOCHS
@@ -114,7 +119,7 @@ def _shorten_lightning(trainer: Any, kinds: Any) -> None:
     trainer.check_val_every_n_epoch = 1
     trainer.val_check_interval = 1.0
     for callback in trainer.checkpoint_callbacks:
-        if isinstance(callback, kinds.ModelCheckpoint):
+        if isinstance(callback, callback_types.ModelCheckpoint):
             callback._every_n_train_steps = min(PERIOD, callback._every_n_train_steps)
 
 
@@ -134,5 +139,5 @@ class _TrainerSteps:
             self._paced_step = step
             self.trial.pace(step, min(STEPS, steps))
 
-    def note(self, number: int) -> None:
+    def note_step(self, number: int) -> None:
         self.trial.note_step(number, number, 0, None)

@@ -81,21 +81,30 @@ class TrainerDriver:
     alone: AloneMember  # only in phase ALONE
 
     def __init__(self, config: Path | str | Config | None, learner: str | None) -> None:
+        """Without a `config`, the run is the launcher's, and its learners share the work.
+
+        They then divide the script's epochs or steps (its length) between them. With a config, each
+        learner trains the whole length.
+        """
         self.phase = Phase.ALONE if is_alone(config) else Phase.IDLE
-        self.is_shared = config is None
+        self.shares_length = config is None
         self.exits = ExitStack()  # undoes all that one training has started
-        self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, if the length is shared
-        self.epoch_periods: dict[FollowedSchedule, int] = {}  # of those that go by epochs
+        self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, what keeps it with the run
+        self.epoch_periods: dict[
+            FollowedSchedule, int
+        ] = {}  # epochs per step, if it goes by epochs
         self.epochs_max = sys.maxsize  # the trainer's own limit, which may be above its length
-        self.leave: LeaveReason | None = None  # for the next report
-        self.policy: SharedLength | None = None  # if the trainer counts the script's steps
-        self._shared: SharedLength | None = None  # also if it does not
+        self.leave: LeaveReason | None = None  # if set, the next reported step leaves the run
+        self._shared_length: SharedLength | None = None  # this learner's part of the script's work
+        # The same object, but only if the trainer's `global_step` can count all learners' steps.
+        self.shared_steps: SharedLength | None = None
         self._config = config
         self._learner = learner
-        self._score = ""  # the metric that is recorded in place of a loss
-        self._new_epoch: int | None = None  # until its first batch
+        self._score_metric = ""  # the metric that is recorded in place of a loss
+        self._new_epoch: int | None = None  # an epoch that has begun, until its first batch
         if self.phase is not Phase.ALONE:
-            shield_workers()  # a trainer may start its loaders before it joins
+            # Loader workers must survive a stop signal, and may start before the join.
+            shield_workers()
 
     @property
     def has_joined(self) -> bool:
@@ -104,7 +113,7 @@ class TrainerDriver:
     @property
     def starts_at_checkpoint(self) -> bool:
         """Whether the data begins at the trainer's counters, since the run has no cursor for it."""
-        return not (self.is_shared or self.progress.steps or self.progress.data)
+        return not (self.shares_length or self.progress.steps or self.progress.data)
 
     @property
     def reports_at_once(self) -> bool:
@@ -113,37 +122,43 @@ class TrainerDriver:
         They depend on it if it ends a shared epoch, or brings the final model. Otherwise the report
         comes after them, so that its cursor has all state that the step has caused.
         """
-        return self.is_shared or self.session.clock.closing
+        return self.shares_length or self.session.clock.closing
 
     @property
-    def is_stretched(self) -> bool:
+    def outlasts_script(self) -> bool:
         """Whether this learner has more steps than the script, as in a run with a later end."""
-        return self._shared is not None and self._shared.position.total > self._shared.length.steps
+        return (
+            self._shared_length is not None
+            and self._shared_length.position.total > self._shared_length.length.steps
+        )
 
     @property
-    def has_cuts(self) -> bool:
+    def has_cut_epochs(self) -> bool:
         """Whether the script has left an epoch of a shared length early."""
-        return self._shared is not None and self._shared.position.has_cuts
+        return self._shared_length is not None and self._shared_length.position.has_cuts
 
     @property
     def script_epochs(self) -> float:
         """The epochs of a shared length that are done. One that was cut counts as whole."""
         progress = self.session.progress
-        if self._shared is not None and self.has_cuts:
-            progress += self._shared.position.cut_batches / self._shared.position.total
+        if self._shared_length is not None and self.has_cut_epochs:
+            progress += (
+                self._shared_length.position.cut_batches / self._shared_length.position.total
+            )
         return min(progress * self.session.length.epochs, self.epochs_max)
 
     def has_had_all_epochs(self, done: int) -> bool:
-        """Whether `done` epochs are all of a shared length.
+        """Whether the training is over after `done` epochs, for learners that share its length.
 
-        It is true before the last step if the script cuts epochs short.
+        A script that leaves epochs early gets there before the run's last step, and then the
+        trainer's own limit decides. A run that was extended goes on beyond the script's epochs.
         """
-        if self.has_cuts:
+        if self.has_cut_epochs:
             return done >= self.epochs_max
         length = self.session.length
         if not length.batches:  # a stream has no epochs
             return False
-        return done >= length.epochs and not self.is_stretched
+        return done >= length.epochs and not self.outlasts_script
 
     def run_alone(self, trained: UserModel) -> Session:
         """A session without a run, which shows the progress given to `alone.advance`."""
@@ -152,17 +167,18 @@ class TrainerDriver:
 
     def follow(self, schedulers: Sequence[Any]) -> None:
         """Lets these schedulers follow a shared length. Call it before they load a checkpoint."""
-        if self.is_shared:
+        if self.shares_length:
             self.schedules = {
                 scheduler: FollowedSchedule(scheduler) for scheduler in followable(schedulers)
             }
 
     def prepare(self, trainer: Any, progress: TrainerProgress) -> None:
-        """Starts a training, and warns of an untested version of the trainer's package.
+        """Starts a call of the trainer's `train` or `fit`, before the learner joins the run.
 
-        Raises UsageError for state that cannot come back after a restart.
+        `progress` saves the trainer's state with each step, for a restart. Raises UsageError for
+        state that it cannot save, and warns of an untested version of the trainer's package.
         """
-        self._move("prepare")
+        self._enter_phase_after("prepare")
         self.exits.callback(setattr, self, "phase", Phase.IDLE)
         self.progress = progress
         self.leave = None
@@ -179,14 +195,15 @@ class TrainerDriver:
         defaults: Mapping[str, Any] | None = None,
         score: str = "",
     ) -> Session:
-        """Joins the run, which it creates if necessary, and reads the trainer's cursor.
+        """Joins the run, which it creates if necessary, and reads where the trainer resumes.
 
-        `measure` and `defaults` serve a shared length; see `join_script`. `score` names the
-        greater-is-better metric by which the trainer picks its best model.
+        Without a config, the learners of the launcher's run divide the script's work. `measure`
+        then gives the script's length, and `defaults` the settings of a new run. `score` names the
+        greater-is-better metric by which the trainer picks its best model, if it has one.
         """
 
         def weight_sums() -> list[float]:
-            """Of a checkpoint's weights, to see whether the join replaces them."""
+            """The sum of each parameter, to see whether the join replaces a checkpoint's."""
             tensors = trained.module.parameters() if has_checkpoint else ()
             return [float(local_tensor(tensor).detach().float().sum()) for tensor in tensors]
 
@@ -195,14 +212,18 @@ class TrainerDriver:
             if score:
                 defaults = {**(defaults or {}), "evaluates_reward": True}
             length = measure()
-            policy = join_script(None, self._learner, trained, length, defaults=defaults)
-            # A run that has begun with losses goes on with them.
-            self._score = score if policy.member.opened.evaluates_reward else ""
-            criterion = Criterion(self._score, True) if self._score else None
-            session = Session(trained, policy, criterion=criterion)
-            policy.schedules = self.schedules.values()
-            self._shared = policy
-            self.policy = policy if _counts_script_steps(policy, length) else None
+            shared = join_script(None, self._learner, trained, length, defaults=defaults)
+            # A run that was created to compare losses cannot switch to a score.
+            self._score_metric = score if shared.member.opened.evaluates_reward else ""
+            criterion = (
+                Criterion(self._score_metric, greater_is_better=True)
+                if self._score_metric
+                else None
+            )
+            session = Session(trained, shared, criterion=criterion)
+            shared.schedules = self.schedules.values()
+            self._shared_length = shared
+            self.shared_steps = shared if _counts_script_steps(shared, length) else None
         else:
             open_run(self._config, trained.module, exist_ok=True)
             module = trained.module
@@ -211,7 +232,7 @@ class TrainerDriver:
                 self._config, self._learner, module, optimizers, state=trained.registered
             )
         self.session = self.exits.enter_context(session)
-        self._move("join")
+        self._enter_phase_after("join")
         if weight_sums() != sums_before:
             warn(
                 "training continues from the run's weights, not from those of the trainer's "
@@ -221,21 +242,30 @@ class TrainerDriver:
         return session
 
     def watch(self, optimizers: Collection[Any]) -> None:
-        """Calls `note_step` when one of them steps, unless a gradient scaler makes it skip."""
+        """Hooks these optimizers, so that `note_step` is called when one has changed the weights.
+
+        A step that a gradient scaler skips does not count. Nor does one outside the phase
+        COMPUTING, which is that of a second optimizer or of a tuner.
+        """
         skipped = SkippedSteps()
 
         def after_step(optimizer: Any, *_: object) -> None:
             if not skipped.is_skipped(optimizer) and self.phase is Phase.COMPUTING:
-                self.note_step()  # in another phase it is a second optimizer, or a tuner
+                self.note_step()
 
         for optimizer in optimizers:
             self.exits.enter_context(optimizer.register_step_post_hook(after_step))
 
     def resume(self, counters: TrainerCounters, checkpoint_steps: int) -> TrainerCounters:
-        """Restores the cursor's state, and returns where to go on. The run picks a shared epoch."""
-        self._move("resume")
+        """Restores the trainer's saved state, and returns the epoch and batch at which it goes on.
+
+        Those are the given `counters`, unless learners share the script's length: then they are
+        reset, since the run's progress decides the epoch. `checkpoint_steps` is the step of a
+        checkpoint that the trainer has loaded by itself, which gets a warning.
+        """
+        self._enter_phase_after("resume")
         self.progress.restore()
-        if not self.is_shared:
+        if not self.shares_length:
             return counters
         self.session.warn_if_resumed(checkpoint_steps)
         return counters._replace(epochs=0, batches=0)
@@ -243,21 +273,26 @@ class TrainerDriver:
     def resume_steps(self, own: int, periods: Sequence[int | None]) -> int:
         """The `global_step` at which the trainer resumes: the run's, or else its `own`.
 
-        The trainer evaluates or saves at the multiples of `periods`.
+        It is the run's if that number counts the steps of all learners. The trainer evaluates or
+        saves at the multiples of `periods`, which the tracker of the position is told here.
         """
-        if self.policy is None:
+        if self.shared_steps is None:
             return own
-        marked = tuple(int(period) for period in periods if period)
-        return self.policy.tracker.send(events.Resumed(marked, self.policy.hear())).step
+        active_periods = tuple(int(period) for period in periods if period)
+        run_view = self.shared_steps.hear()
+        position = self.shared_steps.tracker.send(events.Resumed(active_periods, run_view))
+        return position.step
 
     def begin(self, restores: bool) -> None:
-        """Starts to train, after the trainer's start hooks.
+        """Starts to train, after the trainer's start hooks have run.
 
-        With `restores`, what those hooks did to the restored state is undone.
+        Those hooks may reset state that was restored for a restart; with `restores` it is loaded
+        again.
         """
-        self._move("begin")
-        if self._shared is not None:
-            self.exits.enter_context(self._shared.stages.training())
+        self._enter_phase_after("begin")
+        if self._shared_length is not None:
+            # From here on, notice stop signals that the script's own handlers get.
+            self.exits.enter_context(self._shared_length.stages.training())
         if restores:
             self.progress.restore()
         self.progress.check()
@@ -268,26 +303,33 @@ class TrainerDriver:
         return self._new_epoch
 
     def begin_epoch(self, done: int) -> int:
-        """Begins an epoch after `done` of this learner's. Returns the script's epoch, from 0."""
-        shared = self._epoch_policy
+        """Begins an epoch, and returns its number in the script, from 0.
+
+        `done` is how many epochs this learner has ended itself. If learners share the script's
+        length, the run may be further.
+        """
+        shared = self._shared_epochs
         if shared is None:
             return self.session.next_epoch(done)
         position = shared.tracker.send(events.EpochBegun())
+        # A learner that joins later needs these counts to number its epochs as this one.
         shared.report.note_counts(position, reads_ahead=False, totals=())
         return min(position.epoch, self.epochs_max - 1)
 
     def end_epoch(self, is_cut: bool) -> None:
         """Ends an epoch, which `is_cut` if the script has left it before its last batch.
 
-        Call it before the epoch's last evaluation and save, which may need the final model.
+        It only matters if learners share the script's epochs. A script that cuts epochs never
+        reaches its planned steps, so the training is finished here after its last epoch. Call it
+        before the epoch's last evaluation and save, which may need the final model.
         """
-        shared = self._epoch_policy
+        shared = self._shared_epochs
         if shared is None:
             return
         position = shared.tracker.send(events.EpochEnded(is_cut))
         if is_cut:
             shared.taken_rows.clear()  # no step follows on these batches
-        if is_cut and position.own_fraction < 1:
+        if is_cut and position.own_fraction < 1:  # the other learners make some of the steps
             warn(
                 "the script leaves an epoch early, but each learner makes only some of the steps, "
                 "so its epochs may be longer than they are alone; pass split_batches=True, or "
@@ -298,12 +340,16 @@ class TrainerDriver:
             self.finish()
 
     def before_batch(self) -> None:
-        """Returns to training, and moves each followed schedule to the run's progress."""
-        self._move("before_batch")
+        """Prepares the next batch: restores the learner's own weights, and sets the schedules.
+
+        An evaluation may have left the merged weights in the model. A learner that makes only some
+        of the script's steps has its learning-rate schedules moved to the run's progress.
+        """
+        self._enter_phase_after("before_batch")
         self.session.resume_training(self._new_epoch is not None)
-        shared = self._shared
+        shared = self._shared_length
         position = shared.position if shared else None
-        # Then the trainer steps its schedulers as it does alone, so they are in the right place.
+        # A learner that has made every step of the script has its schedulers in the right place.
         is_placed = bool(position is not None and position.total and position.is_as_alone)
         for schedule in self.schedules.values():
             if self._new_epoch is not None and self.session.length.batches:
@@ -318,41 +364,44 @@ class TrainerDriver:
                 schedule.observe(epoch_batches, self.session.progress)
 
     def note_step(self) -> None:
-        self._move("note_step")
+        self._enter_phase_after("note_step")
 
     def skip_step(self) -> None:
         """Counts a step that a gradient scaler has skipped, as the trainer does alone."""
-        if self._shared is not None:
-            self._shared.skip_step()
-            if self._shared.position.is_over:
+        if self._shared_length is not None:
+            self._shared_length.skip_step()
+            if self._shared_length.position.is_over:
                 self.finish()
 
     def finish(self) -> None:
         """Waits for the final model when a trainer with a shared length stops."""
-        if self._shared is not None and self.has_joined:
+        if self._shared_length is not None and self.has_joined:
             self.session.finish()
 
     def report(
         self, tokens: int, loss: Loss, steps: int, data: Any, counters: TrainerCounters
     ) -> None:
         """Sends step number `steps`, with a cursor of the data's cursor and the trainer's state."""
-        self._move("report")
+        self._enter_phase_after("report")
         self.progress.steps = steps
         self.session.step(tokens, loss, self.progress.cursor(data, counters), self.leave)
 
     def merged_weights(self) -> AbstractContextManager[Any]:
         """A block for evaluations and checkpoints. Only a shared length gets merged weights."""
-        return self.session.merged_weights() if self.is_shared else nullcontext()
+        return self.session.merged_weights() if self.shares_length else nullcontext()
 
-    def report_loss(self, metrics: Mapping[str, Any], usual: str) -> None:
-        """Reports the score, the metric `usual`, or else the shortest one named as a loss.
+    def report_loss(self, metrics: Mapping[str, Any], loss_name: str) -> None:
+        """Reports an evaluation's result to the run. Call it within `merged_weights`.
 
-        Call it within `merged_weights`.
+        Of the `metrics` it takes the one that picks the best model if that is a score. Otherwise it
+        takes `loss_name`, or else the shortest name that contains "loss".
         """
-        if not self.is_shared:
+        if not self.shares_length:
             return
-        name = self._score or usual
-        losses = [] if self._score else [metric for metric in metrics if "loss" in metric.lower()]
+        name = self._score_metric or loss_name
+        losses = (
+            [] if self._score_metric else [metric for metric in metrics if "loss" in metric.lower()]
+        )
         key = name if name in metrics else min(losses, key=len, default=None)
         if key is None:
             warn(f"the run gets no validation loss: the evaluation has no metric like {name}")
@@ -361,36 +410,36 @@ class TrainerDriver:
             report(float(metrics[key]), name)
 
     @property
-    def _epoch_policy(self) -> SharedLength | None:
-        """The policy whose position follows the trainer's epochs, if there is one."""
-        shared = self._shared
+    def _shared_epochs(self) -> SharedLength | None:
+        """The shared length whose position follows the trainer's epochs, if there is one."""
+        shared = self._shared_length
         if shared is None:
             return None
         return shared if shared.is_as_script and shared.position.total else None
 
     def _progress_of(self, schedule: FollowedSchedule) -> float:
-        """How far this schedule should be, from 0 to 1: usually as far as the run.
+        """How far this learning-rate schedule should be, from 0 to 1: usually as far as the run.
 
-        One that goes by epochs follows those after a cut. They are then ahead of the steps, and may
-        be more than were planned.
+        Once the script has left an epoch early, its epochs are ahead of its steps, and may be more
+        than were planned. A schedule that is stepped by epochs then follows the epochs.
         """
-        goes_by_cut_epochs = self.has_cuts and schedule in self.epoch_periods
-        if self._shared is None or not goes_by_cut_epochs:
+        goes_by_cut_epochs = self.has_cut_epochs and schedule in self.epoch_periods
+        if self._shared_length is None or not goes_by_cut_epochs:
             return self.session.progress
-        epoch = min(self._shared.position.epoch, self.epochs_max - 1)
-        count = epoch // self.epoch_periods[schedule]
-        schedule.total = max(schedule.total, count + 1)
-        return count / schedule.total
+        epoch = min(self._shared_length.position.epoch, self.epochs_max - 1)
+        scheduler_steps = epoch // self.epoch_periods[schedule]
+        schedule.total = max(schedule.total, scheduler_steps + 1)
+        return scheduler_steps / schedule.total
 
-    def _move(self, call: str) -> None:
+    def _enter_phase_after(self, call: str) -> None:
         assert self.phase in TRANSITIONS[call], f"`{call}` came in phase {self.phase.name}"
         self.phase = TRANSITIONS[call][self.phase]
 
 
-def _counts_script_steps(policy: SharedLength, measured: ScriptLength) -> bool:
+def _counts_script_steps(shared: SharedLength, measured: ScriptLength) -> bool:
     """Whether the trainer's steps are known, so that its `global_step` can be the script's."""
-    if not policy.is_as_script:
-        return bool(policy.length.steps) and policy.length.batch.is_divisible
+    if not shared.is_as_script:
+        return bool(shared.length.steps) and shared.length.batch.is_divisible
     return bool(measured.steps) and measured.batch.limit != "groups"
 
 
@@ -410,6 +459,7 @@ def has_stopped(callback: Any, waited: int, patience: int) -> bool:
 
 @cache
 def _warn_if_untested(package: str, version: str) -> None:
+    """Warns if a trainer's package is older or newer than those that we test with."""
     first, last = TESTED_VERSIONS[package]
     minor_version = tuple(map(int, re.findall(r"\d+", version)[:2]))
     if not first <= minor_version <= last:

@@ -19,11 +19,10 @@ from typing import Any, Self
 
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import LRScheduler
 
 from decodiloco.config import Config
 from decodiloco.errors import warn
-from decodiloco.integrations.driver import Phase, TrainerDriver, comes_from, has_stopped
+from decodiloco.integrations.driver import Phase, TrainerDriver, has_stopped
 from decodiloco.integrations.lightning_callbacks import name_beside, state_of, why_not_resumable
 from decodiloco.integrations.lightning_counters import (
     DividedSteps,
@@ -36,6 +35,13 @@ from decodiloco.integrations.lightning_counters import (
 )
 from decodiloco.integrations.lightning_data import BatchFeed
 from decodiloco.integrations.lightning_loggers import silence_sibling_loggers
+from decodiloco.integrations.lightning_parts import (
+    PACKAGES,
+    automatic_schedulers,
+    import_for,
+    model_checkpoints,
+    schedulers_of,
+)
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
 from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
@@ -47,8 +53,6 @@ from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.parts import ScriptBatch
 from decodiloco.session.session import Session
 from streams.errors import UsageError
-
-PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
 
 class _EitherCallback:
@@ -81,9 +85,9 @@ class LightningLearner(_EitherCallback):
     """
 
     session: Session
-    _pending: MicroBatches  # of the step that is not reported yet
+    _unreported: MicroBatches  # of the step that is not reported yet
     _divided: DividedSteps
-    _global_step: int  # before the current batch
+    _step_before_batch: int  # the trainer's `global_step`
     _is_in_batch = False  # still so at an epoch's end if `on_train_batch_start` has returned -1
     _resumed_batches: int  # of the epoch that a restart continues, until that begins
 
@@ -105,7 +109,7 @@ class LightningLearner(_EitherCallback):
         self._trainer: Any = None
         self._feed: BatchFeed | None = None
         self._monitored: dict[str, float] = {}  # the metrics that schedulers and callbacks read
-        self._cursor: Any = None  # of the data, after the batch that was trained last
+        self._cursor: Any = None  # the data's position after the batch that was trained last
 
     def batches(self, data: DataSource, use_state: bool = False) -> Iterable[Any]:
         """What to pass to `fit` or return from `train_dataloader`; see `ResumableBatches`."""
@@ -119,22 +123,23 @@ class LightningLearner(_EitherCallback):
         if Launch.read().check and stage == "fit":
             from decodiloco.integrations.checked_trainers import check_lightning
 
-            kinds = _import(trainer, "callbacks")
-            check_lightning(trainer, kinds, self._driver.is_shared, self._trained)
+            callback_types = import_for(trainer, "callbacks")
+            check_lightning(trainer, callback_types, self._driver.shares_length, self._trained)
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """Checks that all state can be resumed, wraps Lightning's loops, and joins if it can.
 
-        With a checkpoint to load, the join comes later.
+        With a checkpoint to load, the join comes later. Without a run (phase ALONE) it does nothing
+        but provide a session.
         """
         driver = self._driver
-        callbacks = _import(trainer, "callbacks")
+        callbacks = import_for(trainer, "callbacks")
         self._divided = DividedSteps()
         if driver.phase is Phase.ALONE:
             self.session = driver.run_alone(self._trained())
             return
         driver.exits.close()  # an earlier fit may have failed before our `on_exception`
-        schedulers = _schedulers_of(trainer, module)
+        schedulers = schedulers_of(trainer, module)
         parts = [StatePart("callback_metrics", lambda: self._monitored, self._load_monitored)]
         parts += [state_of(callback, callbacks) for callback in trainer.callbacks]
         schedule = Schedule(trainer.optimizers, schedulers)
@@ -152,9 +157,9 @@ class LightningLearner(_EitherCallback):
         self._join()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Takes the batch's data cursor, and lets the schedules follow the run."""
+        """Notes the data's position for a restart, and lets the schedules follow the run."""
         if self._driver.has_joined:
-            self._global_step = trainer.global_step
+            self._step_before_batch = trainer.global_step
             self._is_in_batch = True
             if self._feed is not None:
                 self._cursor = self._feed.take_cursor()
@@ -169,36 +174,41 @@ class LightningLearner(_EitherCallback):
     def on_train_batch_end(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int
     ) -> None:
-        """Counts the batch's tokens and loss. After a step, moves the trainer on with the run."""
+        """Counts the batch's tokens and loss. After a step, moves the trainer on with the run.
+
+        The driver's phase is STEPPED if an optimizer has changed the weights. If learners share the
+        script's length, `global_step` and the epoch's end then follow the whole run.
+        """
         driver = self._driver
         if driver.phase is Phase.ALONE:
             batches = trainer.num_training_batches * trainer.max_epochs  # negative without an end
             by_batches = (trainer.fit_loop.total_batch_idx + 1) / batches
-            driver.alone.advance(max(0, by_batches, trainer.global_step / trainer.max_steps))
+            by_steps = trainer.global_step / trainer.max_steps  # negative without a limit
+            driver.alone.advance(max(0, by_batches, by_steps))
             return
         self._is_in_batch = False
         loss = (outputs or {}).get("loss")
-        if loss is not None:  # Lightning has divided it
-            self._pending.add(self._count_tokens(batch), loss * trainer.accumulate_grad_batches)
+        if loss is not None:  # Lightning has divided it by the accumulation
+            self._unreported.add(self._count_tokens(batch), loss * trainer.accumulate_grad_batches)
         elif not module.automatic_optimization:
-            self._pending.add(self._count_tokens(batch), float("nan"))
-        if driver.phase is Phase.COMPUTING and trainer.global_step != self._global_step:
-            self._pending = MicroBatches()  # a scaler skipped the step
+            self._unreported.add(self._count_tokens(batch), float("nan"))
+        if driver.phase is Phase.COMPUTING and trainer.global_step != self._step_before_batch:
+            self._unreported = MicroBatches()  # a scaler skipped the step
             driver.skip_step()
             self._stop_at_end()
         has_stepped = driver.phase is Phase.STEPPED
         driver.after_batch()
         if driver.reports_at_once:
-            self._report()
-        if has_stepped and driver.policy:
-            set_steps(trainer, driver.policy.position.step)
-        if has_stepped and driver.is_shared:
+            self._report_step()
+        if has_stepped and driver.shared_steps:
+            set_steps(trainer, driver.shared_steps.position.step)
+        if has_stepped and driver.shares_length:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
             self._allow_a_step()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
-        """Keeps the metrics that schedulers and callbacks monitor, for the cursor.
+        """Notes the metrics that schedulers and callbacks monitor, to save them for a restart.
 
         After a restart, an epoch may end and read them before the next validation.
         """
@@ -218,7 +228,7 @@ class LightningLearner(_EitherCallback):
         """Leaves the run: as preempted after SIGTERM, and otherwise with the error."""
         with self._driver.exits.pop_all() as exits:
             if trainer.received_sigterm and self._driver.has_joined:
-                self._report()
+                self._report_step()
                 self.session.leave("preempted")
             exits.__exit__(type(error), error, error.__traceback__)
 
@@ -226,23 +236,23 @@ class LightningLearner(_EitherCallback):
         """Wraps the methods of Lightning's loops for which it has no hook."""
         fit = trainer.fit_loop
         batches = fit.epoch_loop
-        # No hook runs between the loading of a checkpoint and the loop's test of its counters,
-        self._wrap(fit, "run", self._run)
-        # between the reset of the batch counter and its first use,
+        # No hook runs between the loading of a checkpoint and the loop's test of its counters.
+        self._wrap(fit, "run", self._run_fit_loop)
+        # None runs between the reset of the batch counter and its first use.
         self._wrap(batches, "reset", self._begin_batches)
-        # or after the plateau schedulers of a step and of an epoch.
+        # None runs after the plateau schedulers of a step, or of an epoch.
         self._wrap(batches, "on_advance_end", self._after_batch)
-        self._wrap(fit, "on_advance_end", self._after_batches)
-        if not self._driver.is_shared:
+        self._wrap(fit, "on_advance_end", self._after_epoch)
+        if not self._driver.shares_length:
             return
         # No hook can replace the loader that was passed to `fit`.
-        self._wrap(fit._data_source, "dataloader", self._load)
+        self._wrap(fit._data_source, "dataloader", self._load_sharded)
         # No attribute demands a validation now, whatever `val_check_interval` is.
         self._wrap(batches, "_should_check_val_fx", self._is_validation_due)
         # Hooks get the metrics of training and validation mixed, and none follows the last one.
         self._wrap(batches.val_loop, "run", self._validate)
         # `on_save_checkpoint` comes too late; `trainer.save_checkpoint` may run within a step.
-        for callback in _model_checkpoints(trainer):
+        for callback in model_checkpoints(trainer):
             self._wrap(callback, "_save_checkpoint", self._save)
 
     def _wrap(self, loop: Any, name: str, wrapper: Callable[..., Any]) -> None:
@@ -269,15 +279,18 @@ class LightningLearner(_EitherCallback):
         trainer = self._trainer
         driver = self._driver
         if driver.phase is Phase.PREPARED:
-            is_tuners = Path(trainer.ckpt_path or "").name.startswith(".")  # as .lr_find_*.ckpt
-            has_checkpoint = bool(trainer.ckpt_path) and not is_tuners
-            self.session = driver.join(self._trained(), self._measure, has_checkpoint)
+            is_from_tuner = Path(trainer.ckpt_path or "").name.startswith(".")  # as .lr_find_*.ckpt
+            has_checkpoint = bool(trainer.ckpt_path) and not is_from_tuner
+            self.session = driver.join(self._trained(), self._measure_script, has_checkpoint)
             self._cursor = driver.progress.data
-            self._pending = MicroBatches()
+            self._unreported = MicroBatches()
             driver.watch(trainer.optimizers)
 
-    def _measure(self) -> ScriptLength:
-        """The script's length and batch, from the trainer's settings and its data."""
+    def _measure_script(self) -> ScriptLength:
+        """Measures how long the script trains alone, and how far learners can divide its batch.
+
+        It also tells the driver the trainer's limit of epochs, and each schedule its length.
+        """
         trainer = self._trainer
         self._set_up_data()
         if self._feed is None:
@@ -286,26 +299,26 @@ class LightningLearner(_EitherCallback):
         steps = trainer.estimated_stepping_batches
         steps = steps if 0 < steps < math.inf else 0
         has_known_length = epoch_length(trainer) or steps
-        if not has_known_length and trainer.max_epochs != -1:
+        if not has_known_length and trainer.max_epochs != -1:  # -1 stands for no limit
             raise UsageError("the training data has no length; set max_steps, not max_epochs")
-        if steps == trainer.max_steps:  # Lightning counts the step of each optimizer
+        if steps == trainer.max_steps:  # that limit counts the step of each optimizer
             steps = math.ceil(steps / len(trainer.optimizers))
         length = data.for_steps(steps, trainer.accumulate_grad_batches, epoch_length(trainer))
         if steps:
             self._set_schedule_lengths(steps, length.epochs)
         self._driver.epochs_max = trainer.max_epochs if trainer.max_epochs > 0 else sys.maxsize
-        scheduled = _import(trainer, "callbacks").GradientAccumulationScheduler
+        scheduled = import_for(trainer, "callbacks").GradientAccumulationScheduler
         is_scheduled = any(isinstance(callback, scheduled) for callback in trainer.callbacks)
         has_known_steps = steps and trainer.lightning_module.automatic_optimization
         if is_scheduled or not has_known_steps:
-            return length._replace(batch=ScriptBatch(limit="groups"))  # it cannot be divided
-        # Hooks test `batch_idx` for the first or the last batch of a step, so each must come.
+            return length._replace(batch=ScriptBatch(limit="groups"))  # batches must stay whole
+        # Hooks test `batch_idx` for a step's first or last batch, so each learner takes both.
         least = min(2, trainer.accumulate_grad_batches)
         return length._replace(batch=length.batch._replace(batches_min=least))
 
     def _set_schedule_lengths(self, steps: int, epochs: float) -> None:
         """Tells each followed schedule how often Lightning would step it in the script alone."""
-        for config in _automatic_schedulers(self._trainer):
+        for config in automatic_schedulers(self._trainer):
             if schedule := self._driver.schedules.get(config.scheduler):
                 intervals = steps if config.interval == "step" else epochs
                 schedule.total = intervals / config.frequency
@@ -313,9 +326,10 @@ class LightningLearner(_EitherCallback):
                     self._driver.epoch_periods[schedule] = config.frequency
 
     def _data_position(self) -> tuple[Session, Any] | None:
-        """The session and the data's cursor, for the `BatchFeed`.
+        """The session and the saved position in the data, from which the `BatchFeed` reads on.
 
-        None for a tuner, and for an estimate of the steps before the join.
+        None if Lightning reads data for another purpose than training: for a tuner, which hides the
+        callbacks, or to estimate the steps before the join.
         """
         if self._trainer is None:
             raise UsageError(
@@ -325,8 +339,8 @@ class LightningLearner(_EitherCallback):
         is_training = self._driver.has_joined and self in self._trainer.callbacks
         return (self.session, self._cursor) if is_training else None
 
-    def _run(self, run: Callable[[], None]) -> None:
-        """Joins, moves the trainer to the cursor's place, and then runs its fit loop."""
+    def _run_fit_loop(self, run: Callable[[], None]) -> None:
+        """Joins, moves the trainer to where it had stopped, and calls Lightning's `run`."""
         self._join()
         trainer = self._trainer
         driver = self._driver
@@ -337,14 +351,16 @@ class LightningLearner(_EitherCallback):
         elif driver.starts_at_checkpoint:
             self._feed.seek(counters)
         if driver.progress.steps:
-            for stopper in trainer.early_stopping_callbacks:
+            for stopper in trainer.early_stopping_callbacks:  # it may have fired before the restart
                 waited = max(1, stopper.patience) if stopper.stopped_epoch else stopper.wait_count
                 trainer.should_stop |= has_stopped(stopper, waited, stopper.patience)
         self._stop_at_end()
         self._begin_epoch(counters.epochs)
         self._keep_resumed_file()
         # First in line, it runs after every `on_train_start` and before any hook of the epoch.
-        first = _import(trainer, "callbacks").LambdaCallback(on_train_epoch_start=self._begin)
+        first = import_for(trainer, "callbacks").LambdaCallback(
+            on_train_epoch_start=self._begin_training
+        )
         trainer.callbacks = [first, *trainer.callbacks]
         try:
             run()
@@ -352,13 +368,17 @@ class LightningLearner(_EitherCallback):
             trainer.callbacks = [other for other in trainer.callbacks if other is not first]
 
     def _resume_counters(self) -> TrainerCounters:
-        """Restores the cursor's state and counters. Returns where the training goes on."""
+        """Restores the trainer's state and counters, and returns the epoch and batch to go on at.
+
+        They come from what the learner has saved with its last step (`progress`). Without that they
+        come from the trainer's own checkpoint, or are zero.
+        """
         trainer = self._trainer
         driver = self._driver
         progress = driver.progress
         checkpoint_steps = trainer.global_step
         if progress.counters and not progress.counters.others:
-            progress.counters = None  # another kind of trainer wrote them
+            progress.counters = None  # they lack Lightning's own, so another trainer wrote them
         counters = progress.counters or read_counters(trainer)  # those of a checkpoint, or zeros
         write_counters(trainer, counters)  # `train_dataloader` may read them
         self._set_up_data()
@@ -367,20 +387,24 @@ class LightningLearner(_EitherCallback):
             counters = self._resume_from_steps(progress.steps, counters.length)
         write_counters(trainer, counters)
         counters = driver.resume(counters, checkpoint_steps)
-        if driver.policy:
+        if driver.shared_steps:
             savers = trainer.checkpoint_callbacks
             periods = [getattr(saver, "_every_n_train_steps", 0) for saver in savers]
             set_steps(trainer, driver.resume_steps(trainer.global_step, periods))
         return counters
 
     def _resume_from_steps(self, steps: int, epoch_batches: int) -> TrainerCounters:
-        """For a cursor without counters: derives them from its steps, and steps the schedulers."""
+        """Derives the counters from a number of `steps`, and steps the schedulers that far.
+
+        This is for a learner that has saved no counters of Lightning, as an older release did.
+        """
         accumulated = self._trainer.accumulate_grad_batches
         counters = TrainerCounters.after(steps, accumulated, epoch_batches)
         done = {"step": steps, "epoch": counters.epochs}
-        configs = _automatic_schedulers(self._trainer)
+        configs = automatic_schedulers(self._trainer)
         counts = [done[config.interval] // config.frequency for config in configs]
         self._driver.progress.restore_from_counts(counts)
+        # Lightning's own counters: `global_step`, all batches, and the batches that stepped.
         return counters._replace(others=(steps, steps * accumulated, steps))
 
     def _set_up_data(self) -> None:
@@ -394,12 +418,12 @@ class LightningLearner(_EitherCallback):
         if not self._trainer.ckpt_path:
             return
         beside = partial(name_beside, Path(self._trainer.ckpt_path).absolute())
-        for callback in _model_checkpoints(self._trainer):
+        for callback in model_checkpoints(self._trainer):
             callback._enable_version_counter = True
             # No hook or option changes the name under which a checkpoint is saved.
             self._wrap(callback, "format_checkpoint_name", beside)
 
-    def _begin(self, *_: Any) -> None:
+    def _begin_training(self, *_: Any) -> None:
         if self._driver.phase is Phase.RESUMED:
             self._driver.begin(restores=True)
 
@@ -413,55 +437,63 @@ class LightningLearner(_EitherCallback):
         """Raises `max_steps` by one if the trainer has reached it, but the run goes on."""
         loop = self._trainer.fit_loop.epoch_loop
         steps = self._trainer.global_step
-        run_goes_on = self._driver.is_stretched and not self.session.finished
+        run_goes_on = self._driver.outlasts_script and not self.session.finished
         if run_goes_on and 0 <= loop.max_steps <= steps:
             loop.max_steps = steps + 1
 
     def _begin_batches(self, reset: Callable[[], None]) -> None:
-        """Resets the batch counter for a new epoch, or sets it to where a restart continues."""
+        """Calls Lightning's `reset` of the batch counter, and sets it to where a restart goes on.
+
+        The counter then jumps over the batches that other learners train.
+        """
         reset()
         if self._resumed_batches:
             batches = self._trainer.fit_loop.epoch_loop.batch_progress
             set_count(batches.current, self._resumed_batches)
             self._resumed_batches = 0
             self._driver.progress.restore()  # the epoch's start hooks have run a second time
-        self._divided.before_batch(self._trainer, self._driver.policy)
+        self._divided.before_batch(self._trainer, self._driver.shared_steps)
 
     def _after_batch(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Lets Lightning validate, and then reports the step, unless it ends the epoch.
 
-        A step is reported when all that follows from it is done, so its cursor has all state.
+        The report saves the trainer's state, so it comes after all that the step causes. Last, the
+        batch counter jumps over the batches that other learners train.
         """
         validate(*args, **kwargs)
         trainer = self._trainer
         is_last = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == epoch_length(trainer)
         if self._driver.phase is Phase.STEPPED and not is_last:
-            self._report()
+            self._report_step()
             if self.session.finished:
                 validate(*args, **kwargs)  # as Lightning does before every early stop
         if not is_last:
-            self._divided.before_batch(self._trainer, self._driver.policy)
+            self._divided.before_batch(self._trainer, self._driver.shared_steps)
 
-    def _after_batches(self, end: Callable[[], None]) -> None:
-        """Ends an epoch and reports its last step. Then begins the next one, or finishes."""
+    def _after_epoch(self, end: Callable[[], None]) -> None:
+        """Ends an epoch and reports its last step. Then begins the next one, or finishes.
+
+        `end` is Lightning's own method. If a batch has begun but not ended, a hook has cut the
+        epoch short.
+        """
         self._driver.end_epoch(is_cut=self._is_in_batch)
-        if self._is_in_batch and self._driver.has_cuts:
-            self._pending = MicroBatches()  # Lightning drops their gradients
+        if self._is_in_batch and self._driver.has_cut_epochs:
+            self._unreported = MicroBatches()  # Lightning drops their gradients
             self._divided.note_cut(self._trainer)
         self._is_in_batch = False
         end()
-        self._report()
+        self._report_step()
         if self._driver.has_had_all_epochs(self._trainer.current_epoch):
             self._driver.finish()
             return
         self._begin_epoch(self._trainer.current_epoch)
 
-    def _report(self) -> None:
+    def _report_step(self) -> None:
         """Reports the last step to the run, unless that is done."""
         if self._driver.phase is Phase.STEPPED:
-            batches = self._pending
-            self._pending = MicroBatches()
-            steps = self._driver.progress.steps + 1  # `global_step` counts each optimizer
+            batches = self._unreported
+            self._unreported = MicroBatches()
+            steps = self._driver.progress.steps + 1  # not `global_step`: it counts each optimizer
             counters = read_counters(self._trainer)
             self._driver.report(batches.tokens, batches.loss, steps, self._cursor, counters)
             self._stop_at_end()
@@ -479,27 +511,29 @@ class LightningLearner(_EitherCallback):
         tensors = {name: torch.tensor(value) for name, value in metrics.items()}
         self._trainer.callback_metrics.update(tensors)
 
-    def _load(self, load: Callable[[], Any]) -> Any:
+    def _load_sharded(self, load: Callable[[], Any]) -> Any:
         """Loads the trainer's own loader, and wraps it so that learners shard its data."""
         loader = load()
         if isinstance(loader, BatchFeed):
             return loader
-        combined = _import(self._trainer, "utilities").CombinedLoader
+        combined = import_for(self._trainer, "utilities").CombinedLoader
         if isinstance(loader, combined | Mapping | Sequence):
             raise UsageError(
                 f"a {type(loader).__name__} of loaders cannot be sharded between learners; train "
                 "on one DataLoader, or pass learner.batches(function from the slot to an iterable)"
             )
         # Under several ranks, this adds the DistributedSampler.
-        process = _import(self._trainer, "trainer.connectors.data_connector")._process_dataloader
-        states = _import(self._trainer, "trainer.states")
+        process = import_for(self._trainer, "trainer.connectors.data_connector")._process_dataloader
+        states = import_for(self._trainer, "trainer.states")
         stage = states.TrainerFn.FITTING, states.RunningStage.TRAINING
         return self.batches(process(self._trainer, *stage, loader))
 
     def _is_validation_due(self, is_due: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        """Whether to validate after this batch: if Lightning says so, or has missed one.
+        """Whether to validate after this batch: if Lightning's `is_due` says so, or misses one.
 
-        It counts batches, and a shared epoch has fewer.
+        Lightning validates at certain batch numbers, but this learner trains only some batches. So
+        it also validates if it has jumped over such a number, or if its epoch ends before one. It
+        does not validate twice at a batch number that an extended run repeats.
         """
         trainer = self._trainer
         period_epochs = trainer.check_val_every_n_epoch  # None if it validates by batches
@@ -542,27 +576,4 @@ def _shares_length(trainer: Any) -> bool:
     learners = [
         callback for callback in trainer.callbacks if isinstance(callback, LightningLearner)
     ]
-    return any(callback._driver.is_shared for callback in learners)
-
-
-def _import(trainer: Any, module: str) -> Any:
-    """Imports a module from the Lightning package that the trainer is from."""
-    package = next(name for name in PACKAGES if comes_from(trainer, name))
-    return import_module(f"{package}.{module}")
-
-
-def _automatic_schedulers(trainer: Any) -> Sequence[Any]:
-    """The configs of the schedulers that Lightning steps itself."""
-    return trainer.lr_scheduler_configs if trainer.lightning_module.automatic_optimization else ()
-
-
-def _schedulers_of(trainer: Any, module: Any) -> list[Any]:
-    """The schedulers that Lightning knows, and those that the module holds and steps by hand."""
-    configured = [config.scheduler for config in trainer.lr_scheduler_configs]
-    held = [value for value in vars(module).values() if isinstance(value, LRScheduler)]
-    return configured + [scheduler for scheduler in held if scheduler not in configured]
-
-
-def _model_checkpoints(trainer: Any) -> list[Any]:
-    kind = _import(trainer, "callbacks").ModelCheckpoint
-    return [callback for callback in trainer.checkpoint_callbacks if isinstance(callback, kind)]
+    return any(callback._driver.shares_length for callback in learners)

@@ -9,8 +9,11 @@ from typing import Any
 from decodiloco.integrations.progress import StatePart
 
 
-def state_of(callback: Any, kinds: Any) -> StatePart:
-    """A callback's state for the cursor. `kinds` is the module of Lightning's callbacks."""
+def state_of(callback: Any, callback_types: Any) -> StatePart:
+    """The functions that save and load a callback's state, so that it survives a restart.
+
+    `callback_types` is Lightning's module `callbacks`.
+    """
 
     def checkpoint_state() -> dict[str, Any]:
         """The state of a ModelCheckpoint, without what would grow or differ between starts."""
@@ -22,17 +25,21 @@ def state_of(callback: Any, kinds: Any) -> StatePart:
             state["best_k_models"] = {best: scores[best]} if best in scores else {}
         return state
 
-    get = checkpoint_state if isinstance(callback, kinds.ModelCheckpoint) else callback.state_dict
+    get = (
+        checkpoint_state
+        if isinstance(callback, callback_types.ModelCheckpoint)
+        else callback.state_dict
+    )
     return StatePart(type(callback).__name__, get, callback.load_state_dict)
 
 
-def why_not_resumable(callback: Any, kinds: Any) -> str:
-    """Why a cursor cannot keep this callback's state; empty if it can."""
-    if isinstance(callback, kinds.StochasticWeightAveraging):
+def why_not_resumable(callback: Any, callback_types: Any) -> str:
+    """Why this callback's state cannot be saved with each step for a restart; empty if it can."""
+    if isinstance(callback, callback_types.StochasticWeightAveraging):
         return "it holds a copy of the model"
     if type(callback).__name__ == "SpikeDetection":
         return "it cannot load its own state"
-    if isinstance(callback, kinds.BaseFinetuning):
+    if isinstance(callback, callback_types.BaseFinetuning):
         return "it changes which parameters are trained"
     # By name, since a callback may have the `Callback` of the other package as its base.
     if type(callback).on_load_checkpoint.__qualname__ != "Callback.on_load_checkpoint":
@@ -41,9 +48,10 @@ def why_not_resumable(callback: Any, kinds: Any) -> str:
 
 
 def name_beside(resumed: Path, name: Callable[..., str], *args: Any, **given: Any) -> str:
-    """The checkpoint's path from `name`, or its next version if that is the `resumed` file.
+    """Wraps ModelCheckpoint's `name` function, so that it never names the `resumed` file.
 
-    ModelCheckpoint would write over its own last or best file.
+    That file would be overwritten as the last or best checkpoint. It gets the next version number
+    instead, which is Lightning's argument `ver`.
     """
     path = name(*args, **given)
     later = {**given, "ver": (given.get("ver") or 0) + 1}

@@ -13,24 +13,29 @@ class DividedSteps:
     """Counts the other learners' batches as done, so that `batch_idx` means what it does alone."""
 
     def __init__(self) -> None:
+        """Starts before any batch. Of each step's batches, this learner will train only some."""
         self.scale = 1.0  # all batches of the current step, over those that this learner trains
-        self.is_repeat = False  # in a run that is longer than the script, steps share their numbers
-        self._left_out = 0  # batches that it passes over after the first of this step
+        self.is_repeat = False  # this step has the last one's number, as in an extended run
+        self._left_out = 0  # other learners' batches, to jump over after this step's first
         self.is_due_by_end = True  # whether the script alone validates in the rest of this epoch
-        self._is_first = True  # this incarnation has had no batch yet
-        self._reached = 0  # the most batches that it has counted
+        self._is_first = True  # this process has had no batch yet
+        self._batches_reached = 0  # the script's batches up to the end of the last one here
         self._unread = 0  # batches of earlier epochs that the script has left early
         self._owes_validation = False  # one was due after a batch of another learner
 
-    def before_batch(self, trainer: Any, policy: SharedLength | None) -> None:
-        """Sets Lightning's batch counters to the number that the next batch has alone."""
-        if policy is None:
+    def before_batch(self, trainer: Any, shared: SharedLength | None) -> None:
+        """Sets Lightning's batch counters to the number that the next batch has alone.
+
+        Learners divide the script's batches, so the counters jump over those of the others.
+        `shared` knows how far the run is; it is None if the trainer counts only its own steps.
+        """
+        if shared is None:
             return
         batches = trainer.fit_loop.epoch_loop.batch_progress
         step_batches = trainer.accumulate_grad_batches
         length = epoch_length(trainer)
         if self._is_first and length:  # an estimate, since the run knows only of whole steps
-            self._unread = policy.position.cut_steps * step_batches
+            self._unread = shared.position.cut_steps * step_batches
         epoch_start = trainer.current_epoch * length - self._unread  # in the script's batches
         done = batches.current.ready  # in this epoch
         is_within_step = done % step_batches != 0
@@ -38,47 +43,56 @@ class DividedSteps:
             done += self._left_out
             self._left_out = 0
         else:
-            done = self._begin_step(trainer, policy, done, epoch_start)
+            done = self._begin_step(trainer, shared, done, epoch_start)
         total = epoch_start + done
         set_count(batches.current, done)
         set_count(batches.total, total)
         trainer.fit_loop._data_fetcher.fetched = done  # it ends the epoch at the loader's length
         if not self.is_repeat:
-            self._note_validations(trainer, policy, epoch_start, total)
+            self._note_validations(trainer, shared, epoch_start, total)
 
-    def _begin_step(self, trainer: Any, policy: SharedLength, done: int, epoch_start: int) -> int:
-        """Takes this learner's part of the next step. Returns the epoch's batches before it."""
+    def _begin_step(self, trainer: Any, shared: SharedLength, done: int, epoch_start: int) -> int:
+        """Moves to the run's next step, and decides how many of its batches this learner trains.
+
+        `done` is Lightning's count of batches in this epoch, and `epoch_start` the script's batches
+        before the epoch. Returns the new value for `done`.
+        """
         step_batches: int = trainer.accumulate_grad_batches
         length = epoch_length(trainer)
-        step = policy.position.step_in_epoch(
+        step = shared.position.step_in_epoch(
             trainer.current_epoch, math.ceil(length / step_batches)
         )
         begins_epoch = not (done or self._is_first)
-        if begins_epoch and not policy.length.batch.is_divisible:
+        if begins_epoch and not shared.length.batch.is_divisible:
             step = 0  # hooks test `batch_idx` for an epoch's first batch
         self._is_first = False
         done = max(0, step) * step_batches
-        count = min(step_batches, length - done) if length else step_batches
-        own = policy.take_batches(count)
+        count = min(step_batches, length - done) if length else step_batches  # the last is short
+        own = shared.take_batches(count)
         self._left_out = count - own
         self.scale = count / own
-        self.is_repeat = epoch_start + done + count == self._reached
+        self.is_repeat = epoch_start + done + count == self._batches_reached
         return done
 
     def _note_validations(
-        self, trainer: Any, policy: SharedLength, epoch_start: int, total: int
+        self, trainer: Any, shared: SharedLength, epoch_start: int, total: int
     ) -> None:
-        """Notes whether the jump to batch `total` has passed a validation, and if one follows."""
+        """Notes whether the batch counter's jump to `total` has passed a due validation.
+
+        It also notes whether another one is due in the rest of the epoch. `total` and `epoch_start`
+        count the script's batches from the start of the training.
+        """
         # Lightning counts the batches between validations by epoch, or else from the start.
         origin = epoch_start if trainer.check_val_every_n_epoch else 0
         period = trainer.val_check_batch
-        before = max(0, self._reached - origin)
+        before = max(0, self._batches_reached - origin)
         now = total - origin
+        # A multiple of the period lies between two counts if their quotients differ.
         self._owes_validation = bool(period) and before // period < now // period
-        self._reached = total + 1
+        self._batches_reached = total + 1
         length = epoch_length(trainer)
         has_periodic_epochs = length and period
-        if policy.is_as_script and has_periodic_epochs:
+        if shared.is_as_script and has_periodic_epochs:  # not in runs of release 0.6 or earlier
             epoch_end = epoch_start + length - origin
             self.is_due_by_end = now // period < epoch_end // period
 
@@ -115,7 +129,7 @@ def write_counters(trainer: Any, counters: TrainerCounters) -> None:
     """
     fit = trainer.fit_loop
     loop = trainer.fit_loop.epoch_loop
-    steps, batches, loop._batches_that_stepped = counters.others
+    steps, batches, loop._batches_that_stepped = counters.others  # as `read_counters` saved them
     set_epochs(trainer, counters.epochs)
     set_count(loop.batch_progress.total, batches)
     set_steps(trainer, steps)

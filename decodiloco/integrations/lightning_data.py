@@ -28,6 +28,7 @@ class BatchFeed:
     def __init__(
         self, data: DataSource, use_state: bool, position: Callable[[], tuple[Session, Any] | None]
     ) -> None:
+        """`position` gives the session and the data's saved position; None while not training."""
         self.data = data
         self._use_state = use_state
         self._position = position
@@ -44,10 +45,13 @@ class BatchFeed:
         return self._loader().batch_size
 
     def open(self) -> ResumableBatches:
-        """This learner's batches from its cursor on. For a tuner, all data from its start."""
+        """This learner's shard of the data, from its saved position on.
+
+        A reader that does not train, such as a tuner, gets all data from its start.
+        """
         position = self._position()
         if position is None:
-            return ResumableBatches(self.data, 0, None)
+            return ResumableBatches(self.data, slot=0, cursor=None)
         session, cursor = position
         if self._batches is None:
             self._batches = session.deal(self.data, cursor, self._use_state)
@@ -77,7 +81,7 @@ class BatchFeed:
     def __iter__(self) -> Iterator[Any]:
         """Yields the batches that were read ahead but not trained, and then new ones."""
         batches = self.open()
-        is_trained = batches is self._batches
+        is_trained = batches is self._batches  # otherwise a tuner reads them
         if is_trained:
             yield from [ahead.batch for ahead in self._ahead]
         for batch in batches:

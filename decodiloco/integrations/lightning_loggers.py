@@ -33,9 +33,10 @@ def silence_sibling_loggers(package: str, applies_to: Callable[[Any], bool]) -> 
 
 @cache
 def _wrap_setup(package: str, applies_to: Callable[[Any], bool]) -> None:
-    """Makes Lightning silence a sibling's loggers before it sets up a trainer.
+    """Patches Lightning so that only the main learner's loggers write.
 
-    Lightning opens its loggers before it calls any callback, so no hook can do this.
+    The other learners on a machine (its siblings) share its folders. Lightning opens its loggers
+    before it calls any callback, so no hook can silence them in time.
     """
     calls: Any = import_module(f"{package}.trainer.call")
     call_setup_hook = calls._call_setup_hook

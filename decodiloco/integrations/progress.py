@@ -67,18 +67,26 @@ class Schedule:
     zlib detects changed settings. Without usable state, schedulers are stepped up to their counts.
     """
 
-    def __init__(self, optimizers: Sequence[Any], schedulers: Sequence[Any], key: int = 0) -> None:
+    def __init__(
+        self, optimizers: Sequence[Any], schedulers: Sequence[Any], planned_steps: int = 0
+    ) -> None:
+        """Notes the state of the learning-rate schedulers before any step or checkpoint.
+
+        A schedule is replayable if stepping it again from there restores it. `planned_steps` is
+        packed with the state, so that a changed length shows even if the schedulers' own state
+        hides it.
+        """
         self._optimizers = optimizers
         self._schedulers = schedulers
-        self._key = key
+        self._planned_steps = planned_steps
         self.name = "+".join(type(scheduler).__name__ for scheduler in schedulers) or "param_groups"
         self.is_replayable = all(
             is_replayable(scheduler) and step_count(scheduler) is not None
             for scheduler in schedulers
         )
-        self.built = b""
+        self.initial_state = b""
         with suppress(ValueError):
-            self.built = self.pack()
+            self.initial_state = self.pack()
 
     @property
     def counts(self) -> list[int]:
@@ -96,7 +104,9 @@ class Schedule:
         Raises ValueError, also for device tensors: those would be read at every step.
         """
         states = [scheduler.state_dict() for scheduler in self._schedulers]
-        return StatePacker(reads_device=False).pack([rates_of(self._groups()), states, self._key])
+        return StatePacker(reads_device=False).pack(
+            [rates_of(self._groups()), states, self._planned_steps]
+        )
 
     def load(self, packed: bytes) -> None:
         """Restores what `pack` has returned. Raises ValueError if the number of groups differs."""
@@ -108,10 +118,13 @@ class Schedule:
     def rewind(self) -> None:
         """Returns the schedulers and rates to their state as built."""
         with suppress(ValueError):
-            self.load(self.built)
+            self.load(self.initial_state)
 
     def replay(self, counts: Sequence[int]) -> None:
-        """Steps each scheduler that allows it until it has made its count of steps."""
+        """Restores the schedulers without a saved state, by stepping each up to its count.
+
+        Those that cannot be stepped without further input are left alone.
+        """
         if any(done > count for done, count in zip(self.counts, counts, strict=False)):
             self.rewind()  # a checkpoint of the trainer was ahead
         with catch_warnings():
@@ -136,6 +149,11 @@ class TrainerProgress:
     def __init__(
         self, schedule: Schedule, parts: Sequence[StatePart], not_resumed: Collection[str]
     ) -> None:
+        """Prepares to save the `schedule` and the `parts` of a trainer's state with each step.
+
+        They go into the cursor, the small record from which a restarted learner goes on. Parts that
+        are named in `not_resumed` are left out, and start over.
+        """
         self._schedule = schedule
         self._not_resumed = not_resumed
         self._parts: dict[str, StatePart] = {}  # by name and number, as "EarlyStopping 0"
@@ -154,20 +172,22 @@ class TrainerProgress:
         self.counters: TrainerCounters | None = None
 
     def read(self, cursor: Any) -> None:
-        """Takes the steps, the data's cursor and the stored states from a cursor, if there is one.
+        """Reads the cursor, the record that the learner has saved with its last step, if any.
 
-        Raises for the cursor of a script that is no trainer.
+        It has the steps, the data's position and the trainer's state. Raises for the cursor of a
+        script that is no trainer.
         """
         self._is_training = False
         match cursor:
             case None:
                 pass
             case {"steps": int(steps), "data": data, "trainer": ((_, _, _, _) as counters, *rest)}:
+                # The four counters are followed by the saved states, which `restore` unpacks.
                 self.steps = steps
                 self.data = data
                 self.counters = TrainerCounters(*counters)
                 self._stored = rest
-            case {"steps": int(steps), "data": data}:
+            case {"steps": int(steps), "data": data}:  # of an older release, or too large
                 self.steps = steps
                 self.data = data
             case _:
@@ -186,9 +206,10 @@ class TrainerProgress:
             warn(f"the cursor has only steps and data, so these start over: {', '.join(names)}")
 
     def restore(self) -> None:
-        """Loads the schedule and each part's state from the cursor that was read.
+        """Loads the saved state of the schedule and of each callback, after a restart.
 
-        It may be repeated, to undo what hooks do when training or an epoch begins.
+        It may be repeated, to undo what hooks do when training or an epoch begins. A state that was
+        saved as None did not fit, and is reported.
         """
         if self._stored is None:
             return
@@ -205,12 +226,16 @@ class TrainerProgress:
                     self.refuse(part.name, f"loading it raises {error!r}")
 
     def check(self) -> None:
-        """Raises UsageError for state that cannot be kept. Later losses are warnings."""
+        """Tries to save all state before training, and raises UsageError for any that cannot be.
+
+        From then on, state that cannot be saved only gets a warning.
+        """
         self._is_training = False
-        plain = zlib.compress(self._schedule.built)  # the difference can grow to this size
+        # A cursor has only the schedule's difference from its initial state, at most this large.
+        plain = zlib.compress(self._schedule.initial_state)
         if len(plain) > CURSOR_BYTES_MAX and not self._schedule.is_replayable:
             self.refuse(self._schedule.name, _TOO_LARGE)
-        self.cursor(self.data, TrainerCounters(0, 0, 0))
+        self.cursor(self.data, TrainerCounters(0, 0, 0))  # a trial, which raises if it cannot
         self._is_training = True
 
     def refuse(self, name: str, why: str) -> None:
@@ -226,9 +251,10 @@ class TrainerProgress:
         warn(message)
 
     def cursor(self, data: Any, counters: TrainerCounters) -> dict[str, Any]:
-        """Builds the cursor from the data's cursor, the counters and all state.
+        """Builds the record from which a restart goes on: data position, counters and all state.
 
-        While it is too large, it leaves out a replayable schedule, and then the largest state.
+        While it is too large, it leaves out a schedule that can be restored by stepping it, and
+        then the largest state.
         """
         packed = {key: self._pack(key) for key in (*self._parts, _SCHEDULE)}
         head = [list(counters), self._schedule.counts, self._schedule.rate]
@@ -242,17 +268,22 @@ class TrainerProgress:
             sizes = {key: len(state) for key, state in packed.items() if state}
             if not sizes:
                 return without_state  # the loader's state takes all the room
-            is_spare = _SCHEDULE in sizes and self._schedule.is_replayable
-            key = _SCHEDULE if is_spare else max(sizes, key=sizes.__getitem__)
+            can_drop_schedule = _SCHEDULE in sizes and self._schedule.is_replayable
+            key = _SCHEDULE if can_drop_schedule else max(sizes, key=sizes.__getitem__)
             self._lose(key, _TOO_LARGE)
             packed[key] = None
 
     def _restore_schedule(self, counts: Sequence[int], rate: Any, stored: bytes | None) -> None:
-        """Loads the `stored` schedule, or else steps it to `counts` and warns of another rate."""
+        """Restores the learning-rate schedule from its `stored` state, or else by stepping it.
+
+        `stored` is compressed against the initial state, so it fails to load if the schedulers'
+        settings have changed. They are then stepped to `counts`, with one warning if that gives
+        another learning rate than the saved `rate`.
+        """
         schedule = self._schedule
         if stored is not None:
             with suppress(zlib.error, ValueError):  # its settings have changed
-                schedule.load(zlib.decompressobj(zdict=schedule.built).decompress(stored))
+                schedule.load(zlib.decompressobj(zdict=schedule.initial_state).decompress(stored))
                 return
         elif not schedule.is_replayable:
             self.refuse(schedule.name, "the cursor could not keep it")
@@ -269,12 +300,15 @@ class TrainerProgress:
             )
 
     def _pack(self, key: str) -> bytes | None:
-        """The state with this key as bytes: none for an empty one, None if it cannot be kept."""
+        """The state with this key as bytes: b"" if it is empty, None if it cannot be saved.
+
+        The schedule is compressed against its initial state, so only its changes take room.
+        """
         if key in self._lost:
             return None
         try:
             if key == _SCHEDULE:
-                compressor = zlib.compressobj(zdict=self._schedule.built)
+                compressor = zlib.compressobj(zdict=self._schedule.initial_state)
                 return compressor.compress(self._schedule.pack()) + compressor.flush()
             state = self._parts[key].get()
             return self._packer.pack(state, key) if state else b""

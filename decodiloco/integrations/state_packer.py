@@ -61,7 +61,11 @@ class StatePacker:
         self._known: dict[str, dict[tuple[int, int], _DeviceTensor]] = {}
 
     def pack(self, state: Any, owner: str = "") -> bytes:
-        """Packs a state with msgpack. Raises ValueError, which says what cannot be packed."""
+        """Packs a state with msgpack. Raises ValueError, which says what cannot be packed.
+
+        Reading a tensor from a GPU waits for the device. So the packed form of each is kept until
+        the next call for the same `owner`, and used again if the tensor has not changed.
+        """
         before = self._known.get(owner, {})
         known: dict[tuple[int, int], _DeviceTensor] = {}
         self._known[owner] = known
@@ -83,6 +87,7 @@ class StatePacker:
                 return msgpack.ExtType(code, packed(_EXTENSIONS[code].to_plain(value)))
             if not self._reads_device:
                 raise ValueError(f"it holds a tensor on {value.device}")
+            # torch raises `_version` with each change in place; inference tensors have none.
             stamp = id(value), 0 if value.is_inference() else value._version
             known[stamp] = before.get(stamp) or _DeviceTensor(value, extend(value.detach().cpu()))
             return known[stamp].packed

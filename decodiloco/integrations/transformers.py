@@ -89,17 +89,18 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if Launch.read().check:
             from decodiloco.integrations.checked_trainers import check_transformers
 
-            check_transformers(trainer, self._driver.is_shared, self.state)
+            check_transformers(trainer, self._driver.shares_length, self.state)
         if self._driver.phase is Phase.ALONE:
             if data is not None:  # no hook or attribute takes a loader
                 self._wrap("get_batch_samples", partial(_read_from, endless(loader_of(data, 0))))
             return
-        is_shared = self._driver.is_shared
+        shares_length = self._driver.shares_length
         self._generations = Generations.of(trainer)
-        self._defaults = run_defaults(trainer) if is_shared else None
+        self._defaults = run_defaults(trainer) if shares_length else None
+        # A trainer that samples completions, as GRPO does, counts those and not its prompts.
         if self._generations and count_tokens is tokens_in:
-            count_tokens = self._generations.limit if is_shared else self._generations.used
-        self._step = StepBatches(trainer, count_tokens, self._generations is not None)
+            count_tokens = self._generations.limit if shares_length else self._generations.used
+        self._step = StepBatches(trainer, count_tokens, generates=self._generations is not None)
         self._wrap_trainer()
 
     def _wrap_trainer(self) -> None:
@@ -108,7 +109,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         # No hook gets an error, or the checkpoint that training resumes from.
         self._wrap("train", self._train)
         # The number of epochs is a local variable, and its argument also stretches the schedule.
-        self._wrap("set_initial_training_values", self._plan)
+        self._wrap("set_initial_training_values", self._plan_epochs)
         # No hook runs between the scheduler's creation and the loading of a checkpoint into it.
         self._wrap("create_scheduler", self._create_scheduler)
         # No hook can supply batches, and none sees a batch or its loss.
@@ -119,17 +120,22 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         # `should_save` cannot prevent one: save_strategy="best" sets it after the last hook.
         self._wrap("_save_checkpoint", self._save)
         launch = Launch.read()
-        if launch.stage_file:
+        if launch.stage_file:  # so a launcher has started it, perhaps with further learners
             # No hook runs between the last evaluation and the loading of the best checkpoint.
             self._wrap("_load_best_model", partial(self._files.load_best, Path(launch.stage_file)))
-        if self._driver.is_shared and launch.role == "sibling":
-            # Each deletes its older checkpoints. `args.output_dir` would move other files too.
+        if self._driver.shares_length and launch.role == "sibling":
+            # Learners beside the main one get their own folder, since each deletes its older
+            # checkpoints. Changing `args.output_dir` would move other files too.
             folder = Path(trainer.args.output_dir, f"learner-{launch.learner}")
             trainer._get_output_dir = lambda trial: str(folder)
             _silence_trackers(trainer)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Joins the run, and moves the trainer to the cursor's place."""
+        """Joins the run, and moves the trainer to the step, data and state where it had stopped.
+
+        It also makes SIGTERM leave the run as preempted. Without a run (phase ALONE) it only
+        provides a session.
+        """
         trainer = self._trainer
         handler = self._trainer.callback_handler
         driver = self._driver
@@ -143,19 +149,24 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         handler.callbacks = [self, *(other for other in handler.callbacks if other is not self)]
         stateful = [other for other in handler.callbacks if isinstance(other, ExportableState)]
         parts = [_state_of(owner) for owner in (state, *stateful)] + state_of_trl(trainer)
-        schedule = self._schedule or self._watch_scheduler(0)  # a subclass may create it elsewhere
+        # A subclass may create its scheduler without `create_scheduler`, which we have wrapped.
+        schedule = self._schedule or self._follow_scheduler(planned_steps=0)
         driver.prepare(trainer, TrainerProgress(schedule, parts, self.not_resumed))
-        measure = partial(self._measure, loader)
+        measure = partial(self._measure_script, loader)
         is_resumed = bool(self._files.resumed)
-        self.session = driver.join(trained, measure, is_resumed, self._defaults, self._score())
+        self.session = driver.join(
+            trained, measure, is_resumed, self._defaults, self._score_metric()
+        )
         if trainer.accelerator.scaler is not None:
             driver.watch([optimizer.optimizer])
-        if driver.policy:  # no hook runs before the gradient is clipped
+        # Scale the gradient of this learner's batches up to a whole step. No hook runs before it
+        # is clipped, so `backward` is wrapped.
+        if driver.shared_steps:
             accelerator = trainer.accelerator
             backward = trainer.accelerator.backward
             accelerator.backward = partial(self._step.backward, backward)
             driver.exits.callback(setattr, accelerator, "backward", backward)
-        if driver.policy and driver.policy.is_as_script:
+        if driver.shared_steps and driver.shared_steps.is_as_script:
             handler.call_event = partial(self._call_event, handler.call_event)
             driver.exits.callback(delattr, handler, "call_event")
         self._resume(args, state, loader)
@@ -165,7 +176,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
                 waited = callback.early_stopping_patience_counter
                 patience = callback.early_stopping_patience
                 control.should_training_stop |= has_stopped(callback, waited, patience)
-        self._files.find_kept(args, state, driver.is_shared)
+        self._files.note_earlier_checkpoints(args, state, driver.shares_length)
         if take_signal(signal.SIGTERM, lambda *_: setattr(driver, "leave", "preempted")):
             driver.exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
         self._numbers.set_origins(state)
@@ -176,32 +187,40 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._starting.close()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Notes the step, and lets `global_step`, logs and the epoch's end follow the run."""
+        """Notes the step, and lets `global_step`, logs and the epoch's end follow the run.
+
+        If learners share the script's length, `global_step` jumps over the steps of the others. The
+        driver's phase stays other than STEPPED if a gradient scaler has skipped the step.
+        """
         driver = self._driver
         accelerator = self._trainer.accelerator
         if driver.phase is Phase.ALONE:
             driver.alone.advance(state.global_step / state.max_steps)
             return
-        self._set_place(state, self._counters)
-        control.should_epoch_stop |= self._has_read_epoch  # it may have begun late
+        self._set_counters(state, self._counters)
+        control.should_epoch_stop |= self._has_read_epoch  # a restart may have begun within it
         if accelerator.scaler is None and not accelerator.optimizer_step_was_skipped:
             driver.note_step()  # with a scaler, only the optimizer's hook can tell
         if driver.phase is not Phase.STEPPED:
             self._step.clear()
             driver.skip_step()
         if driver.reports_at_once:
-            self._report()
-        if driver.is_shared:
+            self._report_step()
+        if driver.shares_length:
             skipped = self._numbers.after_step(state)
-            self._is_repeat = skipped < 0
-            if args.logging_strategy == "steps":  # also for a number that it has skipped
+            self._is_repeat = skipped < 0  # in an extended run, steps can share a number
+            if args.logging_strategy == "steps":  # also if the jump has passed a logging step
                 control.should_log |= state.global_step % state.logging_steps <= skipped
             control.should_epoch_stop |= self.session.is_epoch_over(self._counters.epochs)
             if self.session.finished and args.eval_strategy != "epoch":
                 control.should_evaluate = self._trainer.eval_dataset is not None
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Ends the epoch, unless only the trainer's loader has ended and the run's goes on."""
+        """Ends the epoch, unless only the trainer's loader has ended and the run's goes on.
+
+        That happens in a run that was extended beyond the script's length. An epoch that a callback
+        stops before its last batch counts as cut.
+        """
         if control.should_training_stop:  # so its last evaluation and save have the final model
             self._driver.finish()
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
@@ -229,13 +248,17 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     def _needs_more_batches(self, control: Any) -> bool:
         """Whether the loader has ended within an epoch, since this learner has more steps."""
-        if not (self._driver.is_stretched and control.should_epoch_stop):
+        if not (self._driver.outlasts_script and control.should_epoch_stop):
             return False
         is_over = control.should_training_stop or self.session.is_epoch_over(self._counters.epochs)
         return not is_over and self._has_read_epoch  # else a callback has ended it
 
     def _call_event(self, call: Callable[..., Any], event: str, *given: Any, **more: Any) -> Any:
-        """Calls the callbacks, but hides from the others that the loop restarts within an epoch."""
+        """Wraps the trainer's `call_event`, to hide an epoch's end that is none from callbacks.
+
+        In an extended run the loader can end within the run's epoch, and the trainer's loop
+        restarts. Only this callback is then told of that end and of the new beginning.
+        """
         _, _, control, *_ = given  # after the trainer's arguments and state
         if event == "on_epoch_end":
             self._is_within_epoch = self._needs_more_batches(control)
@@ -244,12 +267,16 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             return control
         return call(event, *given, **more)
 
-    def _watch_scheduler(self, steps: int) -> Schedule:
+    def _follow_scheduler(self, planned_steps: int) -> Schedule:
         self._driver.follow([self._trainer.lr_scheduler])
-        return Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], steps)
+        return Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], planned_steps)
 
-    def _measure(self, loader: Any) -> ScriptLength:
-        """The script's length and batch, from the trainer's settings and its data."""
+    def _measure_script(self, loader: Any) -> ScriptLength:
+        """Measures how long the script trains alone, and how far learners can divide its batch.
+
+        It also tells the driver the epochs, and each schedule its length. The batches of a trainer
+        that samples completions must stay whole (the limit "groups").
+        """
         steps = self._trainer.state.max_steps
         for schedule in self._driver.schedules.values():
             schedule.total = steps
@@ -261,7 +288,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return length._replace(batch=ScriptBatch(limit="groups")) if self._generations else length
 
     def _resume(self, args: Any, state: Any, loader: Any) -> None:
-        """Restores the cursor's state and counters, and opens this learner's batches there."""
+        """Restores the trainer's state and counters, and opens this learner's data at that place.
+
+        They come from what the learner has saved with its last step (`progress`). Without that they
+        come from the step of the trainer's own checkpoint, or are zero.
+        """
         driver = self._driver
         progress = self._driver.progress
         checkpoint_steps = state.global_step
@@ -277,7 +308,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         plans = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
         periods = [period for strategy, period in plans if strategy == "steps"]
         state.global_step = driver.resume_steps(steps, periods)
-        self._set_place(state, counters._replace(epochs=driver.begin_epoch(counters.epochs)))
+        self._set_counters(state, counters._replace(epochs=driver.begin_epoch(counters.epochs)))
         self._files.check_best(state)
         data = loader if self._data is None else self._data
         repeats = self._generations.repeats if self._generations and self._data is None else 1
@@ -285,14 +316,15 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if driver.starts_at_checkpoint and not self._ignores_data_skip:
             self._batches.seek(counters.epochs, counters.batches)
         if progress.steps:
-            self._change(args, "eval_on_start", False)  # it would count against the patience
+            # It would use up early stopping's patience.
+            self._override_until_first_epoch(args, "eval_on_start", False)
         if self._generations:
             self._generations.begin(self.session)
         self._step.clear()
-        if driver.is_shared:
+        if driver.shares_length:
             self._numbers.begin(state)
 
-    def _set_place(self, state: Any, counters: TrainerCounters) -> None:
+    def _set_counters(self, state: Any, counters: TrainerCounters) -> None:
         """Keeps the counters, and sets `state.epoch` from them."""
         length = counters.length or state.max_steps * self._trainer.args.gradient_accumulation_steps
         self._counters = counters
@@ -303,9 +335,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         is_over = (
             state.global_step >= state.max_steps or self._counters.epochs >= self._script_epochs
         )
-        return is_over and not self._driver.is_shared
+        return is_over and not self._driver.shares_length
 
-    def _change(self, args: Any, name: str, value: bool) -> None:
+    def _override_until_first_epoch(self, args: Any, name: str, value: bool) -> None:
         """Changes one of the trainer's arguments until the first epoch begins."""
         self._starting.callback(setattr, args, name, getattr(args, name))
         setattr(args, name, value)
@@ -321,23 +353,27 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             output = train(*args, **kwargs)
         best = self._trainer.state.best_model_checkpoint
         has_loaded_best = self._trainer.args.load_best_model_at_end and best
-        if has_loaded_best and not self._driver.is_shared:
+        if has_loaded_best and not self._driver.shares_length:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
         if self._numbers.first_step is not None:
             output = output._replace(training_loss=output.metrics["train_loss"])
         return output
 
-    def _plan(self, plan: Callable[..., Any], args: Any, dataloader: Any, *others: Any) -> Any:
-        """Gives the trainer's loop enough epochs, so that our counters or the run end it.
+    def _plan_epochs(
+        self, plan: Callable[..., Any], args: Any, dataloader: Any, *others: Any
+    ) -> Any:
+        """Wraps the trainer's `plan`, and gives its loop enough epochs to never end by itself.
 
-        A checkpoint may be ahead of the cursor, so the trainer must not skip data or epochs by it.
+        Our counters or the run end it. The trainer's checkpoint may be ahead of where this learner
+        resumes, so the trainer must not skip data or epochs by it.
         """
         self._starting.close()  # `auto_find_batch_size` begins again after an error
         self._driver.exits.close()
-        self._change(args, "ignore_data_skip", True)
+        self._override_until_first_epoch(args, "ignore_data_skip", True)
         self._script_epochs, *rest = plan(args, dataloader, *others)
-        if self._driver.is_shared:  # only the run ends it
+        if self._driver.shares_length:  # only the run ends it
             return sys.maxsize, *rest
+        # The trainer skips a checkpoint's epochs, which may be all of them, so allow twice as many.
         return self._script_epochs * (2 if self._files.resumed else 1), *rest
 
     def _create_scheduler(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -348,13 +384,17 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         # The state of a LambdaLR does not show for how many steps it was made.
         steps = kwargs.get("num_training_steps", 0) if hasattr(scheduler, "lr_lambdas") else 0
         if self._trainer.optimizer is not None:  # a user may call it before `train`
-            self._schedule = self._watch_scheduler(steps)
+            self._schedule = self._follow_scheduler(steps)
         return scheduler
 
     def _get_batch_samples(
         self, get: Callable[..., Any], epoch_iterator: Any, num_batches: int, device: Any
     ) -> Any:
-        """Reads this learner's batches of the next step, in place of the trainer's own loader."""
+        """Reads this learner's batches of the next step, in place of the trainer's own loader.
+
+        Of the step's `num_batches`, other learners train some. Those are replaced by empty batches,
+        so that the trainer accumulates as it does alone.
+        """
         trainer = self._trainer
         counters = self._counters
         count = num_batches
@@ -363,37 +403,38 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             self._driver.begin(restores=bool(counters.batches))
             self._files.check_best(trainer.state)
         self._driver.before_batch()
-        if trainer.control.should_training_stop:  # it checks that only after a step
+        if trainer.control.should_training_stop:  # the trainer checks that only after a step
             count = 0
         elif counters.length:
             count = min(count, counters.length - counters.batches)
             trainer.control.should_epoch_stop |= not count
         self._counters = counters._replace(batches=counters.batches + count)
-        policy = self._driver.policy
-        own = policy.take_batches(count) if policy and count else count
+        shared = self._driver.shared_steps
+        own = shared.take_batches(count) if shared and count else count
         batches, items = get(self._batches, own, device)
         return self._step.fill(batches, items, len(batches) + count - own)
 
     def _evaluate_and_report(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Evaluates and saves with the merged weights if that is due, and then reports the step.
 
-        It follows each step, and then each epoch. So the cursor has what the step has caused.
+        It wraps the trainer's `evaluate`, which follows each step and again each epoch. The report
+        comes last, since it saves the trainer's state with all that the step has caused.
         """
         control = self._trainer.control
-        if self._epoch_goes_on:
+        if self._epoch_goes_on:  # only the loader has ended, so nothing is due for an epoch's end
             control.should_log = False
             control.should_evaluate = False
             control.should_save = False
             self._epoch_goes_on = False
         if self._is_repeat:
             self._is_repeat = False
-            _skip_periodic(self._trainer.args, self._trainer.state, control)
+            _cancel_periodic(self._trainer.args, self._trainer.state, control)
         # One merge for both, so that the best checkpoint has the weights that were the best.
         is_needed = control.should_evaluate or control.should_save
         with self._merged_weights() if is_needed else nullcontext():
             evaluate(*args, **kwargs)
         if self._generations:
-            self._generations.forget_sent_weights()
+            self._generations.forget_sent_weights()  # vLLM may have got the merged ones
         control = self._trainer.control  # a callback may have replaced it
         if control.should_epoch_stop:
             if self._counters.batches:
@@ -403,7 +444,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
                 epochs=self._driver.begin_epoch(self._counters.epochs)
             )
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
-        self._report()
+        self._report_step()
         if control.should_training_stop:  # before it loads its best model
             self._driver.finish()
 
@@ -415,11 +456,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             yield
             self._report_loss()
 
-    def _score(self) -> str:
+    def _score_metric(self) -> str:
         """The greater-is-better metric that decides the best model; empty if a loss does."""
         args = self._trainer.args
         if self._defaults and self._defaults["evaluates_reward"]:
-            return "eval_reward"  # the loss of a policy gradient is noise around zero
+            return "eval_reward"  # the loss of a shared gradient is noise around zero
         if not (args.metric_for_best_model and args.greater_is_better):
             return ""
         return f"eval_{args.metric_for_best_model.removeprefix('eval_')}"
@@ -430,7 +471,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if metrics:
             self._driver.report_loss(metrics, "eval_loss")
 
-    def _report(self) -> None:
+    def _report_step(self) -> None:
         """Reports the last step to the run, unless that is done. Stops the trainer at the end."""
         if self._driver.phase is Phase.STEPPED:
             steps = self._trainer.state.global_step
@@ -446,8 +487,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._files.save(partial(save, *args, **kwargs))
 
 
-def _skip_periodic(args: Any, state: Any, control: Any) -> None:
-    """Takes back what is due at this `global_step`, since an earlier step with it has done that."""
+def _cancel_periodic(args: Any, state: Any, control: Any) -> None:
+    """Cancels the logging, evaluation and saving that are due at this `global_step`.
+
+    It is for a step that repeats the number of the one before, which has done them already.
+    """
 
     def is_due(strategy: str, period: int) -> bool:
         return strategy == "steps" and state.global_step % period == 0
@@ -472,7 +516,7 @@ def _length(loader: Any) -> int:
 
 
 def _state_of(owner: Any) -> StatePart:
-    """The state of the `TrainerState` or of a callback, for the cursor."""
+    """The functions that save and load the `TrainerState` or a callback, for a restart."""
 
     def get() -> dict[str, Any]:
         if not isinstance(owner, ExportableState):

@@ -30,9 +30,10 @@ class StepBatches:
         self.loss: Loss = 0.0
 
     def fill(self, batches: list[Any], items: Any, count: int) -> tuple[list[Any], Any]:
-        """Pads this learner's `batches` with empty ones to `count`.
+        """Pads this learner's `batches` to the `count` that the trainer accumulates for a step.
 
-        `items` is the number of their labels, which is scaled up to the whole step.
+        Empty batches stand for those that other learners train. `items` is the number of labels by
+        which the trainer divides the loss; it is returned scaled up to the whole step.
         """
         self._left_out = count - len(batches)
         self._scale = count / len(batches) if batches else 1.0
@@ -53,7 +54,12 @@ class StepBatches:
     def training_step(
         self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        """Trains on a batch and counts its tokens and loss, or passes over an empty one."""
+        """Wraps the trainer's `step`: trains on a batch, and counts its tokens and loss.
+
+        A step's first batches are empty ones that stand for other learners', and are passed over.
+        The loss is scaled up for them. A trainer that generates has a batch's tokens only after its
+        step.
+        """
         if self._left_out:
             self._left_out -= 1
             return torch.zeros((), device=self._trainer.args.device)

@@ -20,7 +20,7 @@ class TrainerFiles:
     def __init__(self, trainer: Any) -> None:
         self.resumed: Any = None  # the argument `resume_from_checkpoint`
         self._trainer = trainer
-        self._kept: set[str] = set()  # checkpoints of earlier starts, which are never overwritten
+        self._earlier_checkpoints: set[str] = set()  # their names; they are never overwritten
 
     def check_best(self, state: Any) -> None:
         """Forgets the best checkpoint, with a warning, if it is not on this machine."""
@@ -28,19 +28,23 @@ class TrainerFiles:
             warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
             state.best_model_checkpoint = None
 
-    def find_kept(self, args: Any, state: Any, is_shared: bool) -> None:
+    def note_earlier_checkpoints(self, args: Any, state: Any, shares_length: bool) -> None:
         """Notes the checkpoints of earlier starts, so that `save` leaves them alone.
 
         Raises UsageError if a new training could load one of them as its best.
         """
-        saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
-        is_overwritten = is_shared and not self.resumed  # as by the script alone
-        self._kept = set() if is_overwritten else {path.parent.name for path in saved}
+        # The trainer writes this file last, so it marks a complete checkpoint.
+        saved = self._output_dir().glob("checkpoint-*/trainer_state.json")
+        is_overwritten = shares_length and not self.resumed  # as the script alone would
+        self._earlier_checkpoints = (
+            set() if is_overwritten else {path.parent.name for path in saved}
+        )
         is_new = not (self.resumed or state.global_step)
-        may_load_one = self._kept and args.load_best_model_at_end
+        may_load_one = self._earlier_checkpoints and args.load_best_model_at_end
         if is_new and may_load_one:
+            example = min(self._earlier_checkpoints)
             raise UsageError(
-                f"{self._output_dir()} has {min(self._kept)} from another training, which is never "
+                f"{self._output_dir()} has {example} from another training, which is never "
                 "overwritten and which load_best_model_at_end could load; use another output_dir, "
                 "or pass resume_from_checkpoint"
             )
@@ -49,12 +53,13 @@ class TrainerFiles:
         """Saves a checkpoint, unless an earlier start has one for this step."""
         state = self._trainer.state
         folder = self._output_dir() / f"checkpoint-{state.global_step}"
-        decision = [folder.name in self._kept and folder.is_dir()]
+        decision = [folder.name in self._earlier_checkpoints and folder.is_dir()]
         if dist.is_available() and dist.is_initialized():
-            # Saving is a collective. Without a device, NCCL would take the current one.
+            # All ranks must save or none, so they take rank 0's decision.
+            # Without a device, NCCL would take the current one.
             dist.broadcast_object_list(decision, device=self._trainer.args.device)
-        [is_kept] = decision
-        if not is_kept:
+        [is_earlier] = decision
+        if not is_earlier:
             save()
             return
         warn(f"{folder} is from an earlier start and is kept; this step is not saved")
@@ -62,10 +67,11 @@ class TrainerFiles:
             state.best_model_checkpoint = str(folder)
 
     def load_best(self, stage_file: Path, load: Callable[[], None]) -> None:
-        """Loads the best checkpoint of any learner on this machine.
+        """Makes the trainer's `load` take the best checkpoint of any learner on this machine.
 
-        Each notes its metric and folder beside its stage file. They end in turn, so the last to
-        save has the best of all.
+        Each learner writes its best metric and checkpoint to a `.best` file beside its
+        `stage_file`, in a folder that they share. They end in turn, so the last to save has the
+        best of all.
         """
         state = self._trainer.state
         choose = max if self._trainer.args.greater_is_better else min

@@ -33,16 +33,17 @@ class TrainerNumbers:
         """Sets the step and tokens from which the trainer computes its mean loss and its speed."""
         trainer = self._trainer
         trainer._globalstep_last_logged = state.global_step
-        if hasattr(trainer, "_initial_global_step"):
+        if hasattr(trainer, "_initial_global_step"):  # transformers 5.0 lacks it
             trainer._initial_global_step = state.global_step
             trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
         else:
             self.first_step = state.global_step
 
     def after_step(self, state: Any) -> int:
-        """Moves `global_step` to that of a shared length, and keeps the trainer's means right.
+        """Makes `global_step` jump over the steps that other learners have made.
 
-        Returns how many numbers were skipped; -1 if one is repeated.
+        The steps from which the trainer computes its mean loss and speed move along, so that those
+        stay right. Returns how many numbers were skipped; -1 if the last one is repeated.
         """
         counted = state.global_step
         self._follow_run(state)
@@ -55,9 +56,10 @@ class TrainerNumbers:
         return skipped
 
     def correct_summary(self, state: Any, logs: Any) -> None:
-        """Corrects the final log to the steps of this incarnation.
+        """Corrects the mean loss and speed in the final log of a trainer that was restarted.
 
-        transformers 5.0 divides the final loss and speed by the steps of all incarnations.
+        transformers 5.0 divides them by all steps, although it has measured only those since
+        `first_step`.
         """
         if self.first_step is not None and "train_loss" in logs:
             steps = state.global_step - self.first_step
@@ -67,24 +69,27 @@ class TrainerNumbers:
             state.log_history[-1].update(logs)
 
     def _follow_run(self, state: Any) -> None:
-        """Sets the epoch and the steps from the run's progress."""
+        """Sets the trainer's epoch, step and last step from the progress of the whole run.
+
+        If `global_step` counts only this learner's steps, it stays, and the last step is estimated.
+        """
         session = self._driver.session
-        policy = self._driver.policy
-        if not (policy and policy.position.is_as_alone):  # else its batches tell it exactly
+        shared = self._driver.shared_steps
+        if not (shared and shared.position.is_as_alone):  # else `state.epoch` is exact already
             state.epoch = self._driver.script_epochs
-        if policy is None:
+        if shared is None:
             self._estimate_max_steps(state, session.progress)
             return
-        state.max_steps = policy.position.end
-        state.global_step = policy.position.step
+        state.max_steps = shared.position.end
+        state.global_step = shared.position.step
 
     def _estimate_max_steps(self, state: Any, progress: float) -> None:
         """Sets `max_steps` to the step at which this learner will see the run end, at its pace."""
         session = self._driver.session
-        first_step, first_progress = self._pace_from
+        first_step, first_progress = self._pace_from  # where the measurement of the pace began
         steps = state.global_step - first_step
         gained = progress - first_progress
-        if gained < 0:  # a later end turns the progress back
+        if gained < 0:  # the run was extended, which turns its progress back
             self._pace_from = state.global_step, progress
         elif gained:
             state.max_steps = state.global_step + math.ceil(steps * (1 - progress) / gained)

@@ -49,10 +49,11 @@ class Generations:
         return int(slices[(self._trainer._step - 1) % len(slices)]["completion_mask"].sum())
 
     def limit(self, prompts: Any) -> int:
-        """The completion tokens of a slice, padded to `max_completion_length`.
+        """The tokens that one batch's completions would have if all had `max_completion_length`.
 
-        Training makes completions longer or shorter, so only this count tells when learners have
-        trained the script's epochs or steps.
+        TRL samples for all `prompts` at once, and trains on one of `_slices` parts per batch. Real
+        lengths change during training, so only this fixed count tells when learners have trained
+        the script's epochs or steps.
         """
         completions = len(prompts) // self._slices
         return int(completions * (self._args.max_completion_length or 1))
@@ -89,7 +90,11 @@ def _reference_digest(trainer: Any) -> str | None:
 
 
 def state_of_trl(trainer: Any) -> list[StatePart]:
-    """What TRL changes beside the model. Warns of what does not fit a cursor."""
+    """The state that a trainer of TRL changes beside the model, to save it for a restart.
+
+    That is its adaptive entropy control. A reference model that follows the weights is too large to
+    save, and gets a warning.
+    """
     if getattr(trainer.args, "sync_ref_model", False):
         mark_kept(trainer.ref_model)  # this warning replaces the general one
         warn(
