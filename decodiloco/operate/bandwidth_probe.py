@@ -19,6 +19,7 @@ from decodiloco.store.blobs import BlobStore
 # For more transfers of `doctor` in one direction; then: it takes the rate from those so far.
 BANDWIDTH_PROBE_SECONDS_MAX = 8.0
 SMALL_BYTES = 1024
+UNIQUE_BYTES = 16  # at the start of each blob, so that each has its own key
 FIRST_BYTES = 16 * 1024
 BLOB_BYTES_MAX = 16 * 1024 * 1024
 REQUESTS = 5  # the fastest gives the latency: the others have also waited for something else
@@ -93,12 +94,18 @@ def measure_bandwidth(
                 transfer(item)
                 return time.monotonic() - began_seconds
 
-            ends = list(enumerate(sorted(pool.map(timed, batch)), 1))
-            return min(end * len(ends) / count for count, end in ends[len(ends) * 2 // 3 :])
+            ends_seconds = sorted(pool.map(timed, batch))
+            total = len(ends_seconds)
+            # If `done` transfers have ended by `seconds`, all would take seconds * total / done.
+            estimates = [seconds * total / done for done, seconds in enumerate(ends_seconds, 1)]
+            return min(estimates[total * 2 // 3 :])
 
         def put_seconds(size: int, count: int = STREAMS) -> float:
-            noise = secrets.token_bytes(size - 16)
-            return seconds_of(put, [secrets.token_bytes(16) + noise for _ in range(count)])
+            """Puts `count` blobs of `size` bytes at once, which differ in their first bytes."""
+            noise = secrets.token_bytes(size - UNIQUE_BYTES)
+            return seconds_of(
+                put, [secrets.token_bytes(UNIQUE_BYTES) + noise for _ in range(count)]
+            )
 
         def read_seconds(size: int) -> float:
             """Reads `size` bytes on each connection, in several reads if the blob is smaller."""
@@ -106,7 +113,7 @@ def measure_bandwidth(
             return seconds_of(read, [size // count] * count * STREAMS)
 
         put_seconds(SMALL_BYTES)  # opens the connections
-        store.put(largest.key, [largest.payload])  # retries repeat a put, so it must be allowed
+        store.put(largest.key, [largest.payload])  # the store must allow a put to be retried
         up_latency = min(put_seconds(SMALL_BYTES, 1) for _ in range(REQUESTS))
         down_latency = min(seconds_of(read, [SMALL_BYTES]) for _ in range(REQUESTS))
         up = steady_rate(put_seconds, up_bytes, up_latency)
@@ -127,11 +134,13 @@ def steady_rate(
     size = max(SMALL_BYTES, min(FIRST_BYTES, fragment_bytes))
     spent = 0.0
     moved = 0
-    long_seconds = BATCH_LATENCIES * latency_seconds
-    is_far = long_seconds > BANDWIDTH_PROBE_SECONDS_MAX / 4  # the time may not suffice to hide it
+    long_seconds = BATCH_LATENCIES * latency_seconds  # in such a batch the latency is negligible
+    # On a far link the probe has no time for long batches, so it subtracts the latency instead.
+    is_far = long_seconds > BANDWIDTH_PROBE_SECONDS_MAX / 4
     while len(batches) < BATCHES_MAX and moved < BYTES_MAX:
         seconds = max(1e-9, batch_seconds(size))
         is_long = seconds >= long_seconds
+        # A short batch is mostly latency. Subtract it, but never nearly all of the time.
         net_seconds = seconds if is_long else max(seconds - latency_seconds, seconds / GROWTH_MAX)
         batches.append(_Batch(STREAMS * size, net_seconds if is_far else seconds))
         spent += seconds
@@ -140,16 +149,21 @@ def steady_rate(
         is_enough = is_long and moved >= FRAGMENTS_MIN * fragment_bytes
         if is_enough or seconds > left_seconds:
             break
-        if not is_long:  # a few long batches: TCP needs several round trips to fill the connection
+        if not is_long:
+            # Aim at twice a long batch's time: TCP needs several round trips to fill a connection.
             growth = min(GROWTH_MAX, min(left_seconds, 2 * long_seconds) / net_seconds)
             size = min(int(growth * size), BLOB_BYTES_MAX)
-        elif 2 * seconds <= left_seconds:
+        elif 2 * seconds <= left_seconds:  # there is time to double, up to a fragment's size
             size = max(size, min(2 * size, fragment_bytes, BLOB_BYTES_MAX))
-    return _late_rate(batches, is_far)
+    return _rate_of_last_batches(batches, is_far)
 
 
-def _late_rate(batches: list[_Batch], is_far: bool) -> float:
-    """Bytes per second over the last half of the time, when a token bucket's burst is spent."""
+def _rate_of_last_batches(batches: list[_Batch], is_far: bool) -> float:
+    """The bandwidth in bytes per second, from the batches in the last half of the time.
+
+    Earlier ones may be too fast, since a rate limiter lets a first burst through. `is_far` stands
+    for a link with a long round trip.
+    """
     late_bytes = 0
     late_seconds = 0.0
     spent = sum(seconds for _, seconds in batches)

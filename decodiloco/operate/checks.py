@@ -19,6 +19,7 @@ from decodiloco.connect.tape_check import last_position
 from decodiloco.errors import Disagreement, StoreDenied, StoreUnreachable
 from decodiloco.operate.bandwidth_probe import MeasuredBandwidth, measure_bandwidth
 from decodiloco.operate.run_outline import RunOutline
+from decodiloco.process.units import MBIT_PER_BYTE
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
@@ -66,7 +67,12 @@ def describe_installation() -> list[str]:
 
 
 async def check_server(config: Config) -> CheckOutcome:
-    """Check JetStream and the run's streams and permissions, and time an append."""
+    """Checks the NATS server: its version, the run's streams, and this key's permissions.
+
+    Returns a line for the report, and the measured seconds of an append (`tape_seconds`) and of the
+    slowest round trip to another region (`link_seconds`). A server without keys gives no identity,
+    and allows everything.
+    """
     async with await connect(config.here.nats_endpoint, "doctor") as connection:
         found = (await connection.link.live_link()).client.server_version
         version = check_version(found, connection.address)
@@ -120,9 +126,10 @@ def check_store_folder(config: Config) -> None:
 
 
 def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandwidth | None]:
-    """Put and read blobs, and measure the connection with them.
+    """Measures the connection to the store, and returns a line for the report with the result.
 
-    Only the policies of learners and the operator allow that. Other roles must be able to list.
+    It puts and reads blobs, which only the keys of learners and the operator allow. For other roles
+    it only checks that they can list, and the result is None.
     """
     up_bytes, down_bytes = fragment_bytes(outline)
     key = Endpoint.from_url(config.here.nats_endpoint).key
@@ -134,11 +141,12 @@ def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandw
         except StoreDenied:
             if key is None or key.identity.role in ("learner", "operator"):
                 raise
-            store.keys_after(prefix, "", 1)
+            store.keys_after(prefix, "", 1)  # raises if it may not even list
             return f"{store.url} answers; only a learner's credentials can measure bandwidth", None
     left = f"; {measured.blobs_left} blobs stay in {prefix}" if measured.blobs_left else ""
     return (
-        f"{store.url}: {8e-6 * measured.up:,.1f} Mbit/s up, {8e-6 * measured.down:,.1f} down, "
+        f"{store.url}: {MBIT_PER_BYTE * measured.up:,.1f} Mbit/s up, "
+        f"{MBIT_PER_BYTE * measured.down:,.1f} down, "
         f"{1000 * measured.read_seconds:,.1f} ms round trip "
         f"({1000 * measured.put_seconds:,.1f} for a put); "
         f"a fragment has {up_bytes:,} bytes up in {settings.delta} and "
@@ -164,7 +172,11 @@ def fragment_bytes(outline: RunOutline) -> tuple[int, int]:
 
 
 async def _check_run(connection: Connection, config: Config, last: int, is_mirror: bool) -> str:
-    """Check the configuration of the run's streams and the permission to publish to its inbox."""
+    """Checks an existing run's streams, and that this key may send to its inbox.
+
+    Returns a line for the report. `last` is the tape's last position. Provisioning checks the
+    streams' settings, and is left out where the tape `is_mirror` of another region's.
+    """
     run = config.run.name
     region = config.here.region
     report = f"run {run} exists, its tape ends at {last}"
@@ -176,6 +188,7 @@ async def _check_run(connection: Connection, config: Config, last: int, is_mirro
         await _check_heartbeats(connection, run)
     if identity is None or identity.role in SENDING_ROLES:
         sender = identity.id if identity else config.here.id or "doctor"
+        # A subject names a kind of message, so pick one that this role may send.
         kind: type[EventBase] = RunClosing
         if identity and identity.has_own_account:
             kind = MESSAGES_OF[identity.role][0]
@@ -208,14 +221,17 @@ async def _check_may_publish(connection: Connection, subject: str, stream: str) 
 
 
 async def _time_scratch_run(connection: Connection) -> float:
-    """The median seconds to append an event and read it back, in a temporary run."""
+    """The median seconds to append an event and read it back, in a temporary run.
+
+    A key that may not create streams, which only the operator needs to, gets the time of a ping.
+    """
     run = f"doctor-{secrets.token_hex(6)}"
     region = (await connection.link.live_link()).client.domain or "home"
     try:
         await provision(connection, run, [region])
     except PermissionDenied:
         link = await connection.link.live_link()
-        return float(await link.client.rtt(5))  # only the operator needs to create streams
+        return float(await link.client.rtt(5))  # a ping, with a timeout of 5 s
     try:
         tape = connection.tape(run)
         seconds = []
@@ -259,6 +275,7 @@ async def measure_round_trips(
     trips = {}
     for region in others:
         is_syncer = identity is not None and identity.role == "syncer"
+        # Any request will do, but a syncer's key allows only those about the run's streams.
         call = f"STREAM.INFO.{inbox_stream(run, region)}" if is_syncer else "INFO"
         seconds = []
         for _ in range(REQUESTS):

@@ -64,7 +64,8 @@ def check_devices(
 ) -> DoctorReport:
     """Runs all checks of this machine's GPUs. Without any, that fails, and the CPU is checked.
 
-    The arguments size the pinned memory.
+    `model`, `dtype` and `learners` decide how much pinned memory is tried. Without `learners`,
+    there is one for every `ranks` GPUs.
     """
     layout = estimate_outline(RunConfig(name="doctor"), model or DEFAULT_MODEL, dtype).layout
     report = DoctorReport()
@@ -83,7 +84,7 @@ def check_devices(
     stay_on_loopback()
     for number in handled_signals():  # each ends the processes and deletes their files
         signal.signal(number, signal.default_int_handler)
-    for checks in _stages(kind, count, layout, learners or max(1, count // ranks)):
+    for checks in _check_groups(kind, count, layout, learners or max(1, count // ranks)):
         print(f"checking {', '.join(checks)} ...", file=sys.stderr)
         _run_together(checks, report)
     if count == 1:
@@ -91,7 +92,9 @@ def check_devices(
     return report
 
 
-def _stages(kind: str, count: int, layout: Layout, learners: int) -> Iterator[dict[str, Check]]:
+def _check_groups(
+    kind: str, count: int, layout: Layout, learners: int
+) -> Iterator[dict[str, Check]]:
     """The checks by name, in groups that run at the same time, for `count` devices of a `kind`."""
     names = [kind] if kind == "cpu" else [f"{kind}:{index}" for index in range(count)]
     yield {f"{name} copies": partial(DeviceTrial.copy, device=name) for name in names}
@@ -121,14 +124,17 @@ def _run_together(checks: dict[str, Check], report: DoctorReport) -> None:
                     report.add_failure(name, DeviceFailed(anonymous(str(error))))
                     print(f"  failed: {report.checks[-1].message}", file=sys.stderr)
         finally:
-            stop.set()  # as after Ctrl-C
+            stop.set()  # after Ctrl-C, this ends the checks that still run
 
 
 def anonymous(message: str) -> str:
-    """One short line without what tells whose machine this is, or lets anybody in."""
+    """Shortens an error message to one line that is safe to paste into a bug report.
+
+    It hides secrets from the environment, the host's name, and addresses and paths (`_PLACES`).
+    """
     for name, value in os.environ.items():
         is_secret = re.search("KEY|TOKEN|SECRET|PASS", name)
-        if is_secret and len(value) >= 8:  # shorter ones are switches
+        if is_secret and len(value) >= 8:  # a shorter value is a switch, such as "true"
             message = message.replace(value, "***")
     host = re.escape(platform.node().partition(".")[0] or "localhost")
     message = re.sub(rf"{_PLACES}|\b{host}\b[\w.-]*", "***", message)
@@ -148,11 +154,13 @@ class DeviceTrial:
         return self._finding()
 
     def pin(self, kind: str, layout: Layout, learners: int) -> str:
-        """Pins as much host memory as so many learners would, since a limit may be the machine's.
+        """Checks that this machine can pin the host memory that so many learners would need.
 
-        If there is room, that includes the buffers for their checkpoints.
+        A limit may be the whole machine's, so one process pins it all. If there is room, that
+        includes the buffers for their checkpoints.
         """
         purpose = f"{learners} learner(s) of {layout.total_elements:,} parameters (--model)"
+        # These are lists of buffer sizes, so a multiplication repeats them.
         transfer_sizes = learners * reserved_sizes(_fragment_formats(layout))
         spare_bytes = PINNED_SHARE_MAX * free_memory_bytes() - sum(transfer_sizes)
         if spare_bytes < 0:
@@ -210,6 +218,7 @@ class DeviceTrial:
         folder = self._folder
         log = folder / "log"
         variables = {name: text for name, text in os.environ.items() if not name.startswith(PREFIX)}
+        # The switch keeps torchrun from opening a TCP store for its ranks.
         variables |= {"TMPDIR": str(folder), "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         command = [sys.executable, "-m", *map(str, arguments)]
         with log.open("w") as file:

@@ -51,12 +51,15 @@ LOSS_SHARE_MAX = 0.01  # of the initial loss: so far may a run end above plain t
 
 
 def check_copies(device: torch.device) -> str:
-    """Checks copies and adoptions between queued kernels, and measures the rate of copies.
+    """Checks that copies between a busy device and the host are exact, and measures their rate.
 
-    All values are small integers, and so exact. Raises Disagreement if a copy differs.
+    As a learner does, it copies a tensor to the host and applies a merged one (`adopt`), while
+    kernels are still queued. The only tensor has the name "". Returns a line for the report, and
+    raises Disagreement if a copy differs.
     """
     link = DeviceLink(device)
     for dtype in (torch.bfloat16, torch.float32):
+        # Values below 127 stay exact in bfloat16 through all additions.
         first = (torch.arange(COPIED_ELEMENTS, dtype=torch.int32) % 127).to(dtype)
         anchors = Anchors(AdoptionConfig(carry=True), link)
         live = {"": first.to(device, copy=True)}
@@ -69,6 +72,7 @@ def check_copies(device: torch.device) -> str:
             anchors.adopt(live, 0, link.to_host({"": live[""] + 1}), step)
         for step, copy in enumerate(copies, 1):
             _, copied = copy.flat("")
+            # Each step has added 1 for each kernel and 1 by its merge, which follows the copy.
             if not torch.equal(copied, first + (QUEUED_KERNELS + 1) * step - 1):
                 raise Disagreement(f"a copy in {dtype} has other values than on the CPU")
     host = copies[0].live
@@ -125,6 +129,7 @@ class _Training:
     """A small model with its optimizer and schedule, as a user's script would build them."""
 
     def __init__(self, ranks: Ranks, parallel: str, steps: int) -> None:
+        # Only the DDP check trains in bfloat16, and only on a device that supports it.
         is_narrow = parallel == "ddp" and choose_precision("auto", ranks.device) == "bf16"
         self._ranks = ranks
         self.dtype = torch.bfloat16 if is_narrow else torch.float32
@@ -133,7 +138,9 @@ class _Training:
         ddp = DistributedDataParallel
         self.model = ddp(model) if parallel == "ddp" else ranks.distribute(model, "fsdp")
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.02)
-        self.schedule = torch.optim.lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, steps)
+        self.schedule = torch.optim.lr_scheduler.LinearLR(
+            self.optimizer, start_factor=1.0, end_factor=0.0, total_iters=steps
+        )
         self._validation_batch = torch.randn(BATCH, 1 + WIDTH).to(ranks.device, self.dtype)
 
     def step(self) -> torch.Tensor:
@@ -161,7 +168,8 @@ class _Training:
 def check_training(device: torch.device, parallel: str, folder: Path) -> dict[str, str]:
     """Trains as a user's script that is killed once, then compares the loss with plain training.
 
-    Raises Disagreement if the restart restores a wrong optimizer state, or the loss is too high.
+    Before it kills itself, it writes digests of its optimizer's moments at each step to a `.killed`
+    file. Raises Disagreement if the restart restores none of those states, or the loss is too high.
     """
     launch = Launch.read()
     ranks = Ranks(device)
@@ -195,14 +203,14 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
     final = session.evaluate(own.validation_loss)
     plain = _Training(ranks, parallel, steps)
     result = {"weights": "" if parallel == "fsdp" else _digest([*own.model.parameters()])}
-    if launch.role == "sibling":
+    if launch.role == "sibling":  # only the first learner compares with plain training
         return result
     initial = plain.validation_loss()
     for _ in range(steps):
         plain.step()
     alone = plain.validation_loss()
     text = f"the loss falls from {initial:.3g} to {final:.3g}, in plain training to {alone:.3g}"
-    if not final - alone < LOSS_SHARE_MAX * initial:
+    if not final - alone < LOSS_SHARE_MAX * initial:  # written so that NaN fails too
         raise Disagreement(text)
     return result | {"text": f"{own.dtype}; {text}; `session.step` {1e3 * median(pauses):.1f} ms"}
 

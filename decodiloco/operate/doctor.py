@@ -38,7 +38,7 @@ from decodiloco.operate.outlook import Outlook, outlook_of
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
 from decodiloco.operate.sizing import Hosts, sizing_lines, sizing_of
 from decodiloco.process.resources import usable_cores
-from decodiloco.process.units import format_size
+from decodiloco.process.units import MBIT_PER_BYTE, format_size
 from decodiloco.retention.budget import StoreBudget, folder_of, free_bytes
 from streams.errors import Failure
 from streams.json_text import to_json
@@ -87,7 +87,11 @@ class DoctorOptions:
 
 
 def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
-    """Run every check, also after one has failed."""
+    """Runs the checks of `decodiloco doctor`, each also after another has failed.
+
+    They cover the installation, the server, the store and the time-outs. What they measure then
+    gives the run's needs (its sizing) and a forecast for a learner here (the outlook).
+    """
     check_outer(config.run)
     report = DoctorReport()
     outline: RunOutline | None = None
@@ -131,7 +135,7 @@ def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
             _add_sizing(report, config, outline, options, bandwidth)
         except Failure as failure:
             report.add_failure("sizing", failure)
-        # A message crosses the link on its way to the syncer, an event on its way back.
+        # The time of one message: an append, and one way over the link to another region.
         seconds = report.durations["tape_seconds"] + report.durations.get("link_seconds", 0.0) / 2
         if bandwidth:
             report.outlook = outlook_of(
@@ -141,9 +145,10 @@ def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
 
 
 def _estimate_any_outline(run: RunConfig, dtype: Dtype) -> RunOutline:
-    """Estimates the outline; without the model's config, that of the built-in decoder.
+    """Estimates the run's fragments and their sizes from its model's config.
 
-    So a machine that cannot read the config can still measure its bandwidth.
+    If that cannot be read, it takes the built-in decoder's, so that this machine can still measure
+    its bandwidth.
     """
     try:
         return estimate_outline(run, None, dtype)
@@ -168,8 +173,8 @@ def _add_sizing(
     here = config.here
     disks = disk_folder(config)
     budget = StoreBudget.of(run, outline.layout, options.learners or outline.learners)
-    folder = folder_of(here.store)
-    if not outline.is_open:
+    folder = folder_of(here.store)  # None for a bucket
+    if not outline.is_open:  # its creation will fit the retention to the room in the store
         room = budget.room_bytes(here.store, disks)
         run = run.model_copy(update={"retention": budget.fitted(run.retention, room)})
     step = outline.step_seconds or options.step_seconds or run.window.step_seconds
@@ -191,6 +196,7 @@ def _add_sizing(
     needs = found | {"store_bytes": budget.peak_bytes(run.retention, run.end.steps or math.inf)}
     found["warnings"] = []
     for key, free in available.items():
+        # Unknown room gives no warning, nor does a run that keeps everything and has no end.
         if isinstance(free, int) and free < needs[key] < math.inf:
             resource, _, _ = key.partition("_")
             found["warnings"].append(
@@ -233,8 +239,11 @@ def print_report(report: DoctorReport, as_json: bool) -> int:
 
 
 def _describe_merge_uploads(up_bytes_per_second: float, sizing: dict[str, Any]) -> str:
-    """Whether this machine could upload what a syncer must. No warning, since most only train."""
-    up_mbit = 8e-6 * up_bytes_per_second
+    """A line that says whether this machine's upload would be fast enough for a syncer.
+
+    A slow one is no warning, since most machines only train.
+    """
+    up_mbit = MBIT_PER_BYTE * up_bytes_per_second
     needed_mbit = sizing["store_write_mbit"]
     verdict = "enough" if up_mbit >= needed_mbit else "too slow; add mergers or raise inner_steps"
     return (
@@ -256,6 +265,7 @@ def _run_check(report: DoctorReport, name: str, check: Callable[[], CheckOutcome
 
 
 def _as_json(report: DoctorReport) -> dict[str, Any]:
+    """The report as the object that `--json` prints."""
     return {
         "ok": report.exit_code == 0,
         "checks": [

@@ -29,7 +29,10 @@ class FetchedArchive:
             self._file = tempfile.TemporaryFile()  # noqa: SIM115  # see `close`
 
     def fetch(self, report_progress: ReportProgress) -> Iterator[Envelope]:
-        """Yields the records while it copies them. Raises as `read_archive` does."""
+        """Downloads the archive into the local file, and yields its records on the way.
+
+        Raises as `read_archive` does.
+        """
         records = read_archive(self.store, self.run, report_progress)
         chain = Chain(self.run)
         while batch := list(islice(records, BATCH_MAX)):
@@ -42,13 +45,17 @@ class FetchedArchive:
             yield from batch
 
     def records(self, after: int = 0) -> Iterator[Envelope]:
-        """The fetched records after a position."""
-        whole, rest = divmod(after, BATCH_MAX)
-        for size_bytes, offset in self._extents[whole:]:
+        """Reads the records after position `after` from the local copy of the archive.
+
+        The copy has segments of BATCH_MAX records, whose sizes and offsets are in `_extents`.
+        """
+        skipped_segments, skipped_records = divmod(after, BATCH_MAX)
+        for size_bytes, offset in self._extents[skipped_segments:]:
             with _disk_errors():
                 payload = os.pread(self._file.fileno(), size_bytes, offset)
-            yield from decode_segment(payload, "of the archive's local copy").records[rest:]
-            rest = 0
+            segment = decode_segment(payload, "of the archive's local copy")
+            yield from segment.records[skipped_records:]
+            skipped_records = 0
 
     def close(self) -> None:
         with _disk_errors():

@@ -45,7 +45,7 @@ class LearnerSpeeds:
         return requests + self.merge_seconds + self.coding_seconds
 
     def line(self, opened: RunConfig, layout: Layout) -> Line:
-        """These speeds as the run's syncer would see them."""
+        """These speeds as a `Line`: the connection as the syncer describes it in its plans."""
         rates = LineRates(
             up=math.ceil(self.up),
             down=math.ceil(self.down),
@@ -77,58 +77,76 @@ class Forecast:
 
     @property
     def bound(self) -> str | None:
-        """What holds the learner back, in the words of `status`."""
+        """What keeps the learner's work from being merged, as `status` words it; None if little.
+
+        "line down" and "line up" are a connection that is too slow (a load above 1). Otherwise the
+        unmerged work is mostly overwritten by merges, or else lost at the end of a short run.
+        """
         if self.falls_behind:
             return "line down"
         if self.settled_load.up > 1:
             return "line up"
         if self.merged_share >= UNBOUNDED_SHARE:
             return None
-        is_overwritten = 2 * self.overwritten_share > 1 - self.merged_share
-        return "overwrite" if is_overwritten else "run length"
+        unmerged_share = 1 - self.merged_share
+        is_mostly_overwritten = self.overwritten_share > unmerged_share / 2
+        return "overwrite" if is_mostly_overwritten else "run length"
 
 
 def settled_settings(
     opened: RunConfig,
     layout: Layout,
-    now: TrafficSettings,
+    current: TrafficSettings,
     speeds: LearnerSpeeds,
     steps: float | None,
 ) -> TrafficSettings:
-    """The settings that a run goes to from `now`, if this connection is the one that it fits."""
+    """Predicts the codecs and `inner_steps` to which the syncer adapts a run for this learner.
+
+    The `current` settings stay if its connection keeps up with them, which a load of at most 1
+    means. `opened` are the settings at the run's creation, and `steps` the learner's in the whole
+    run.
+    """
     line = speeds.line(opened, layout)
-    load = now.load(layout, line)
+    load = current.load(layout, line)
     if max(load.up, load.down) <= 1:
-        return now
-    run_steps = steps if opened.end.tokens else None  # a run knows no other length
+        return current
+    run_steps = steps if opened.end.tokens else None  # the syncer uses only an end in tokens
     fitted = fit_connection(opened, layout, line, run_steps)
-    # `now` may fit a slower connection.
-    return max(now, fitted, key=lambda settings: settings.cost)
+    # The run may already be fitted to a slower connection, and then stays so.
+    return max(current, fitted, key=lambda settings: settings.cost)
 
 
 def forecast(
     opened: RunConfig,
     layout: Layout,
-    now: TrafficSettings,
+    current: TrafficSettings,
     speeds: LearnerSpeeds,
     steps: float | None,
 ) -> Forecast:
-    """Forecasts a learner that takes `steps` until the closing pass; None for the steady state."""
-    settled = settled_settings(opened, layout, now, speeds, steps)
+    """Forecasts how much of a learner's work is merged, given the speeds of its connection.
+
+    `steps` are those that it makes until the run closes; None asks for the steady state. `opened`
+    are the settings at the run's creation, and `current` the codecs and `inner_steps` in force. A
+    load is the time of a cycle's transfers over the time of its steps.
+    """
+    settled = settled_settings(opened, layout, current, speeds, steps)
     line = speeds.line(opened, layout)
-    first = now.load(layout, line)
+    first = current.load(layout, line)
     load = settled.load(layout, line)
     if steps is None:
-        kept = _kept_share(opened, layout, settled, speeds)
-        overwritten = 1 - kept
-        merged = kept if load.down <= 1 else 0.0
+        surviving = _surviving_fraction(opened, layout, settled, speeds)
+        overwritten = 1 - surviving
+        merged = surviving if load.down <= 1 else 0.0  # else it falls ever further behind
     else:
-        overwritten, merged = _whole_run(opened, layout, (now, settled), speeds, steps)
+        overwritten, merged = _whole_run(opened, layout, (current, settled), speeds, steps)
     return Forecast(first, settled, load, _round_share(load), overwritten, merged)
 
 
 def learner_steps(run: RunConfig, step_tokens: float, learners: int) -> float | None:
-    """The steps of one learner until the nearer end of the run; None if it has no end."""
+    """The steps of one learner until the nearer end of the run; None if it has no end.
+
+    The config's `end.steps` counts merges, of which `fragments` come in every `inner_steps` steps.
+    """
     ends = []
     if run.end.tokens is not None:
         ends.append(run.end.tokens / (learners * step_tokens))
@@ -144,41 +162,49 @@ def _whole_run(
     speeds: LearnerSpeeds,
     steps: float,
 ) -> tuple[float, float]:
-    """The fractions of a learner's steps that are overwritten, and that are merged.
+    """Estimates the fractions of a learner's steps that are overwritten, and that are merged.
 
-    `settings` are those that the run begins with, and those that it settles at.
+    A step is overwritten if merged weights replace its result before it was submitted. `settings`
+    are those that the run begins with, and those that it adapts to. A load is the time of a cycle's
+    transfers over that of its steps, so above 1 the link falls behind. All durations are in steps,
+    and the bare factors are fitted to synthetic runs.
     """
     first, settled = settings
+    # The syncer reviews the load every few rounds, and adapts after SLOW_REVIEWS slow ones.
     review_steps = math.ceil(REVIEW_ROUNDS_MIN / layout.fragments) * first.inner_steps
-    early = min(steps, (SLOW_REVIEWS + 0.5) * review_steps)  # until the settings change
-    last = settled if early < steps else first
+    early_steps = min(steps, (SLOW_REVIEWS + 0.5) * review_steps)  # until the settings change
+    last = settled if early_steps < steps else first
     line = speeds.line(run, layout)
     load = last.load(layout, line)
     # Downloads fall behind under the first settings, and catch up with what the last ones leave.
-    backlog = max(0.0, first.load(layout, line).down - 1) * early
-    behind = max(0.0, backlog + (load.down - 1) * (steps - early))
+    backlog = max(0.0, first.load(layout, line).down - 1) * early_steps
+    behind_steps = max(0.0, backlog + (load.down - 1) * (steps - early_steps))
     if backlog:
-        early = min(steps, early + backlog / max(1e-9, 1 - load.down))
-    kept_first = _kept_share(run, layout, first, speeds)
-    kept = _kept_share(run, layout, last, speeds)
-    counted = kept_first * early + kept * (steps - early)
+        early_steps = min(steps, early_steps + backlog / max(1e-9, 1 - load.down))
+    surviving_first = _surviving_fraction(run, layout, first, speeds)
+    surviving = _surviving_fraction(run, layout, last, speeds)
+    surviving_steps = surviving_first * early_steps + surviving * (steps - early_steps)
     # The learner trains on while the closing pass uploads every fragment, one after the other.
     # On average, the last copy of a fragment is half of that time old.
-    up = load.up * last.inner_steps
+    up = load.up * last.inner_steps  # the steps that an upload of all fragments takes
     down = load.down * last.inner_steps
     closed = run.model_copy(update={"inner_steps": last.inner_steps})
+    # The closing pass waits at most so many steps for this learner.
     limit = closing_seconds_max(closed, speeds.step_seconds) / speeds.step_seconds
     closing = min(up, limit)
+    # It also trains while the transfers that are under way at the end complete.
     queued = (UPLOADS_AT_ONCE * up + down) / layout.fragments + _fixed_steps(speeds)
-    trained = steps + closing + queued + behind
-    merged = counted + (closing - up / 2) * (1.0 if closing > up / 2 else kept)
-    if load.down > 1:  # it offers ever more rarely, and at last its offers are too old
+    trained = steps + closing + queued + behind_steps
+    added_steps = closing - up / 2  # negative if the pass ends before half of the uploads
+    merged = surviving_steps + added_steps * (1.0 if closing > up / 2 else surviving)
+    if load.down > 1:  # it submits ever more rarely, and at last its deltas are too old
         versions = run.adapt.staleness_versions_max or run.merge.staleness_versions_max
+        # It lags by 1 - 1 / load.down more with each step, until that exceeds so many versions.
         too_old = 0.75 * versions * last.inner_steps / (1 - 1 / load.down)
-        merged = min(counted / math.sqrt(load.down), too_old)
-    elif run.adoption.carry:
-        merged += 0.6 * min(behind, limit) - max(0.0, behind - limit)
-    return (steps - counted) / trained, max(0.0, merged) / trained
+        merged = min(surviving_steps / math.sqrt(load.down), too_old)
+    elif run.adoption.carry:  # steps made while it catches up are merged in part
+        merged += 0.6 * min(behind_steps, limit) - max(0.0, behind_steps - limit)
+    return (steps - surviving_steps) / trained, max(0.0, merged) / trained
 
 
 def _round_share(load: NetworkLoad) -> float:
@@ -186,21 +212,28 @@ def _round_share(load: NetworkLoad) -> float:
     return 1.0 if worst <= 1 else 0.85 / worst
 
 
-def _kept_share(
+def _surviving_fraction(
     run: RunConfig, layout: Layout, settings: TrafficSettings, speeds: LearnerSpeeds
 ) -> float:
-    """The fraction of the work that adoption does not overwrite, in the steady state."""
+    """Estimates the fraction of a learner's steps that merged weights do not overwrite.
+
+    It holds for the steady state. With `adoption.carry`, a learner keeps all its progress. A load
+    is the time of a cycle's transfers over that of its steps, so above 1 the link falls behind. The
+    bare factors are fitted to synthetic runs.
+    """
     if run.adoption.carry:
         return 1.0
     load = settings.load(layout, speeds.line(run, layout))
     if load.down > 1:
         return 0.15 / load.down
-    # From a copy to the adoption of its merge, in cycles. On a full link an upload waits for one.
+    # The steps from the copy of a fragment until its merge is applied are overwritten. That time
+    # is computed in cycles. On a full link, an upload also waits for the one before it.
     uploads = UPLOADS_AT_ONCE if load.up > 1 else 1
-    away = (uploads * load.up + (1 + load.down / 2) * load.down) / layout.fragments
-    away += _fixed_steps(speeds) / settings.inner_steps
-    # An offer that misses its round joins the next one, with the steps since the last adoption.
-    return _round_share(load) * max(0.65 if load.up > 1 else 0.1, 1 - away)
+    away_cycles = (uploads * load.up + (1 + load.down / 2) * load.down) / layout.fragments
+    away_cycles += _fixed_steps(speeds) / settings.inner_steps
+    # A delta that misses its round joins the next one, so some steps always survive.
+    surviving_min = 0.65 if load.up > 1 else 0.1
+    return _round_share(load) * max(surviving_min, 1 - away_cycles)
 
 
 def _fixed_steps(speeds: LearnerSpeeds) -> float:

@@ -157,12 +157,12 @@ def fork_run(
     folder = request.folder or _default_folder(parent, name)
     if (folder / "run.toml").exists():
         raise UsageError(f"folder {folder} holds a run; choose another --name or --dir")
-    tables = {"run": _stated(run), "here": _fork_here(parent, folder)}
+    tables = {"run": _run_table(run), "here": _fork_here(parent, folder)}
     for setting in local:
         apply_override(tables, setting)
     config = parse_config(tables, "fork")
-    run, changed = _fitted_to_disk(point.state, config, values)
-    tables = {**tables, "run": _stated(run)}
+    run, changed = _settings_that_fit_store(point.state, config, values)
+    tables = {**tables, "run": _run_table(run)}
     config = parse_config(tables, "fork")
     parents_config = parse_config({"run": {"name": name}, "here": parent.here}, parent.place)
     disks = disk_folder(parents_config)
@@ -209,22 +209,28 @@ def _inherit_files(parent_folder: Path, folder: Path, run: RunConfig, is_same_te
         AccessFolder(folder).inherit(access, run.name, run.regions)
 
 
-def _fitted_to_disk(
+def _settings_that_fit_store(
     state: RunState, config: Config, values: Mapping[str, Any]
 ) -> tuple[RunConfig, ChangedValues]:
-    """Lowers an inherited budget to the room in the fork's store, unless retention was stated."""
+    """The fork's settings and their changes, with a storage budget that fits its store.
+
+    `state` is the parent's, and `values` are the user's changes. An inherited budget is lowered to
+    the free room, but not below the least that the run needs, and not if the user has set the
+    retention.
+    """
     run, changed = fork_settings(state, config.run.name, values)
     budget = StoreBudget.of(run, state.layout, len(state.learners))
-    kept = run.retention
+    retention = run.retention
     room_mb = budget.room_bytes(config.here.store, disk_folder(config)) / MB
-    # A larger `keep_merges` may have overruled the budget since.
-    peak_mb = StoreBudget.of(run, state.layout).peak_bytes(kept) / MB
+    # The peak is above the budget if a larger `keep_merges` has overruled that; then it stays.
+    peak_mb = StoreBudget.of(run, state.layout).peak_bytes(retention) / MB
     is_retention_given = any("retention" in key for key in values)
-    if room_mb < peak_mb <= (kept.budget_mb or 0) and not is_retention_given:
+    follows_budget = peak_mb <= (retention.budget_mb or 0)
+    if follows_budget and room_mb < peak_mb and not is_retention_given:
         pins = state.config.retention.pins  # the budget is fitted before the fork drops them
-        least_mb = budget.least_mb(unchangeable(kept).model_copy(update={"pins": pins}))
+        least_mb = budget.least_mb(unchangeable(retention).model_copy(update={"pins": pins}))
         lowered = {BUDGET: int(max(room_mb, least_mb))}
-        if kept.states_mb == 0:
+        if retention.states_mb == 0:
             lowered[STATES_MB] = 0
         run, changed = fork_settings(state, run.name, {**values, **lowered})
     budget.warn_of_shortage(run, config.here.store, disk_folder(config))
@@ -242,8 +248,9 @@ def _default_folder(parent: ParentRun, name: str) -> Path:
 
 
 def _fork_here(parent: ParentRun, folder: Path) -> dict[str, Any]:
-    """The fork's `here` table: what the parent has in its folder, the fork gets in its own.
+    """The fork's `here` table, which says where its server, store, keys and disk are.
 
+    It is the parent's, except that what the parent has in its folder, the fork gets in its own.
     That includes the NATS keys, which belong to one run.
     """
     here = {**parent.here, "fork_of": parent.opening.run.name}
@@ -266,7 +273,7 @@ def _had_embedded_server(folder: Path) -> bool:
     return holds_tape(folder) or (folder / "summary.json").exists()
 
 
-def _stated(run: RunConfig) -> dict[str, Any]:
+def _run_table(run: RunConfig) -> dict[str, Any]:
     """The `run` table of a config file, with only the values that are not defaults."""
 
     def differing(table: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
@@ -276,6 +283,7 @@ def _stated(run: RunConfig) -> dict[str, Any]:
             if value is not None and value != defaults.get(key)
         }
 
+    # The name has no default, so it must always count as different.
     defaults = RunConfig(name=run.name).model_dump(mode="json") | {"name": ""}
     return differing(run.model_dump(mode="json"), defaults)
 
@@ -333,9 +341,10 @@ def fork_settings(
     """
     old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
     old = with_checked_values(old, {"name": name, "retention.pins": ()})
-    # A fork is the way to train on with another script or other optimizer settings.
+    # Forget the parent's script and optimizers, since a fork is the way to change them.
     old = with_values(old, {"script.files": (), "script.optimizers": ()})
     check_forkable(values, STORED_TEXT_KEYS if old.model.source else ())
+    # A fork gets the newest version of the protocol's rules, whichever its parent has.
     values = with_budget_values(replace(state, rules=RULES_VERSION), asked_values(old, values))
     values = with_implied_values(old, values, state.step, state.tokens)
     run = with_chosen_limits(with_chosen_outer(with_checked_values(old, values)))

@@ -6,6 +6,7 @@ in the events.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -59,24 +60,27 @@ class ForkPoint:
     losses: dict[int, tuple[int, int, float]] = field(default_factory=dict)
 
     def past_checkpoints(self, learner: str) -> list[FoundCheckpoint]:
-        """A learner's checkpoints, newest first; of two equal ones, the one in the store first.
+        """The learner's checkpoints that the fork may use, newest first.
 
-        A rollback takes only checkpoints of merged steps, since later optimizer state may contain
-        the very fault that it undoes.
+        Of two equal ones, that in the store comes first. A fork from an earlier merge (a rollback)
+        takes only checkpoints of merged steps, since later optimizer state may contain the very
+        fault that it undoes.
         """
         usable = self.checkpoints.get(learner, [])
         if self.is_rollback:
             known = self.state.learners.get(learner)
+            # It has an account for each fragment, with the last of its steps that was merged.
             merged_step = max(account.merged_step for account in known.accounts) if known else 0
             usable = [entry for entry in usable if entry.checkpoint.learner_step <= merged_step]
         usable = [entry for entry in usable if entry.checkpoint.step <= self.state.step]
         return sorted(usable, key=_newest_first)
 
     def cursor(self, learner: str) -> bytes:
-        """The learner's data cursor in `data_state`.
+        """The learner's position in its data (its cursor) with which it starts in the fork.
 
-        A trainer's cursor (`decodiloco.integrations.progress`) also holds its step count and
-        schedules. A rollback takes those from `state`, since only the data is to be skipped.
+        It comes from `data_state`, which is later than the model's `state` if the fork skips data.
+        A Lightning or transformers trainer also keeps its steps and schedules in the cursor. A
+        rollback takes those from `state`, since only the data is to be skipped.
         """
         past = _learners(self.state).get(learner)
         later = _learners(self.data_state).get(learner)
@@ -86,17 +90,20 @@ class ForkPoint:
         if not (new and self.is_rollback):
             return later.cursor
         short = {"steps": old.get("steps", 0), "data": new["data"]}
-        whole = pack(old | short)
+        whole = pack(old | short)  # without room for the trainer's state, that starts over
         return whole if len(whole) <= CURSOR_BYTES_MAX else pack(short)
 
     def parent(self, source: str) -> Parent:
-        """The parent as the fork's manifest describes it, still without checkpoints."""
+        """Describes the parent run for the fork's manifest, still without checkpoints.
+
+        The model comes from `state`, and the learners' data positions from the later `data_state`.
+        """
         state = self.state
         later = self.data_state
         known = _learners(later)
         grandparent = state.opening.parent
         losses = [self.losses[step] for step in sorted(self.losses) if step <= state.step]
-        stride = max(1, -(-len(losses) // LOSSES_MAX))
+        stride = max(1, math.ceil(len(losses) / LOSSES_MAX))
         skipped_before = grandparent.skipped_tokens if grandparent else 0
         return Parent(
             run=state.run,
@@ -131,13 +138,15 @@ class ForkPoint:
 def find_fork_point(
     opening: Opening, envelopes: Iterable[Envelope], step: int, data_step: int
 ) -> ForkPoint:
-    """The fork point with the model after merge `step` and the cursors after merge `data_step`.
+    """Reads a run's tape, and collects what a fork takes over from it.
 
-    For the newest merge it takes the state at the end of the tape, which has the final cursors.
-    Raises UsageError if a merge does not exist, or if retention has deleted the model's state.
+    The model is that after merge `step`, and the learners' positions in their data (cursors) are
+    those after merge `data_step`. For the newest merge it takes the state at the end of the tape,
+    which has the final cursors. Raises UsageError if a merge does not exist, or if retention has
+    deleted its model.
     """
     state = initial_state(opening)
-    kept = KeptStates(opening.step)
+    kept = KeptStates(opening.step)  # follows which merges retention has not deleted
     point = _inherited_point(state)
     states: dict[int, RunState] = {}  # by merge
     for envelope in envelopes:
@@ -146,7 +155,8 @@ def find_fork_point(
         _collect(point, envelope)
         if state.step in (step, data_step) and state.step not in states:
             states[state.step] = state
-    states[NEWEST] = states[state.step] = state
+    states[state.step] = state
+    states[NEWEST] = state
     if step not in states or not kept.has(states[step].step):
         why = "was deleted by retention" if step in states else "does not exist"
         raise UsageError(
@@ -159,7 +169,9 @@ def find_fork_point(
         )
     point.state = states[step]
     point.data_state = states[data_step]
+    # In a rollback, learners have trained beyond the fork's merge, and that must not reach it.
     point.is_rollback = step != NEWEST and not point.state.closed
+    # The newest running statistics, as of BatchNorm, from before the fork's merge.
     past_buffers = [
         buffers for position, buffers in kept.statistics.items() if position <= point.state.position
     ]
@@ -168,7 +180,10 @@ def find_fork_point(
 
 
 def _inherited_point(initial: RunState) -> ForkPoint:
-    """The fork point before the first event: what the run has taken over, if it is a fork."""
+    """The fork point before a run's first event, to which its tape then adds.
+
+    If that run is a fork itself, it begins with the losses and checkpoints of its own parent.
+    """
     opening = initial.opening
     point = ForkPoint(initial, initial, buffers=opening.buffers)
     if opening.parent:
@@ -177,7 +192,7 @@ def _inherited_point(initial: RunState) -> ForkPoint:
         # A fork made by release 0.3 may name a checkpoint from after its starting point.
         if learner.stored and learner.stored.step <= opening.step:
             inherited = learner.stored.model_copy(update={"learner_step": 0})
-            point.checkpoints[name] = [FoundCheckpoint(inherited, False)]
+            point.checkpoints[name] = [FoundCheckpoint(inherited, is_on_disk=False)]
     return point
 
 

@@ -74,13 +74,15 @@ def store_fork(
 ) -> Opening:
     """Copies the parent's state at `point` to the fork's store, and returns the fork's opening.
 
-    Every blob is checked against its digest. The opening is last, so a failure leaves no run.
+    The opening is the blob that describes a run's initial state and settings. It is written last,
+    so a failure leaves no run. Every blob is checked against its digest.
     """
     if stores.fork.keys_after(prefixes_of(run.name)["opening"], "", 1):
         raise UsageError(f"{stores.fork.url} has a run {run.name} already; choose another --name")
     state = point.state
     parent = _adapted_to_settings(point.parent(source), point.state, run)
     opening = replace(state.opening, run=run, fragments=state.parameters, stored=b"", parent=parent)
+    # The same blobs under the parent's name give the keys to copy from.
     as_parent = replace(opening, run=state.opening.run)
     pairs = zip(initial_blobs(as_parent), initial_blobs(opening), strict=True)
     uncopied = {old_key: blob for (old_key, _), blob in pairs}
@@ -96,7 +98,7 @@ def store_fork(
         version = state.version_name(fragment)
         source = versions.whole(version)
         for old_key, _ in version.state_blobs:
-            if old_key in uncopied:  # a fork without patches takes no residual
+            if old_key in uncopied:  # a fork with lossless downloads needs no residual
                 copy_blob(source, old_key)
         versions.cache.drop(fragment)
 
@@ -128,7 +130,10 @@ def store_fork(
 
 
 def _with_advice(error: BlobMissing, state: RunState, stores: ForkStores) -> BlobMissing:
-    """The error with its cause and a remedy. A live parent may have just deleted the state."""
+    """Adds the cause and a remedy to the error for a blob of the parent that is missing.
+
+    A parent that still runs may have just deleted the state, which its tape then shows.
+    """
     kept = KeptStates(state.opening.step)
     for envelope in stores.read_tape():
         kept.add(envelope)
@@ -145,15 +150,16 @@ def _with_advice(error: BlobMissing, state: RunState, stores: ForkStores) -> Blo
 
 
 def _adapted_to_settings(parent: Parent, state: RunState, new: RunConfig) -> Parent:
-    """Adapts what a fork takes over to its settings `new`.
+    """Adapts what a fork takes over from its `parent` to its own settings, `new`.
 
     It lists the changes to the learning rate and its schedule, which a training loop must follow.
-    It drops the residuals if the fork has no patches, and cursors and losses if its text differs.
+    It drops the residuals of compression if the fork's downloads are lossless, and data positions
+    and losses if its training text differs.
     """
     opened = flatten(state.opening.run.model_dump())
     values = flatten(new.model_dump())
     keys = {key for key in ("training.lr", *SCHEDULE_KEYS) if opened[key] != values[key]}
-    keys.update(dict(state.opening.changed))
+    keys.update(dict(state.opening.changed))  # what the parent has changed as a fork itself
     update: dict[str, Any] = {"changed": tuple((key, as_text(values[key])) for key in sorted(keys))}
     if new.codecs.fragment == LOSSLESS:
         exact = (fragment.model_copy(update={"residual": None}) for fragment in parent.fragments)
@@ -167,11 +173,15 @@ def _adapted_to_settings(parent: Parent, state: RunState, new: RunConfig) -> Par
 def _with_checkpoint(
     point: ForkPoint, run: RunConfig, learner: ParentLearner, stores: ForkStores
 ) -> ParentLearner:
-    """Copies the newest checkpoint within reach, and names a newer one on another machine."""
+    """Copies a learner's newest readable optimizer checkpoint to the fork, and notes it.
+
+    The copy becomes the learner's `stored`. A newer checkpoint that is only on another machine's
+    disk is noted as `on_disk`, so that the learner can still use it there.
+    """
     parent = point.state.opening.run
     on_disk = None
     if run.training.optimizer != parent.training.optimizer:
-        return learner
+        return learner  # another optimizer cannot use the state
     disk = DiskStore(stores.disks / disk_name(parent.name, point.opened_digest, learner.id), "")
     for checkpoint, is_on_disk in point.past_checkpoints(learner.id):
         source = disk if is_on_disk else stores.parent
@@ -190,7 +200,7 @@ def _copy_checkpoint(
     try:
         for key, manifest in zip(keys, found.manifests, strict=True):
             parts = LazyParts(checked_parts(source, key, manifest))
-            to.put(checkpoint_key(run, learner, 0, manifest), parts)
+            to.put(checkpoint_key(run, learner, 0, manifest), parts)  # it is step 0 in the fork
     except BlobMissing, BlobCorrupt:
         return False
     return True

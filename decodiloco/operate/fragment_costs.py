@@ -75,9 +75,10 @@ class _CpuSeconds(NamedTuple):
 
 
 def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
-    """Times the compression, merge and patch of a fragment of noise.
+    """Measures this machine's CPU time per parameter for each job on a fragment of noise.
 
-    Raises TransientError if TMPDIR has no room.
+    The jobs are a learner's compression (up) and patching (down), the syncer's merge, and the pause
+    of the training thread. Raises TransientError if TMPDIR has no room.
     """
     tensors = sample_tensors(outline.layout)
     deltas = min(learners, TIMED_DELTAS_MAX)
@@ -95,13 +96,17 @@ def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
         elements,
         up_ns=1e9 * up / elements,
         down_ns=1e9 * down / elements,
-        merge_ns=1e9 * (merge * learners / deltas) / elements,
+        merge_ns=1e9 * (merge * learners / deltas) / elements,  # scaled up to all learners
         pause_ns=1e9 * pause / elements,
     )
 
 
 def sample_tensors(layout: Layout) -> tuple[LayoutTensor, ...]:
-    """A fragment with each shape's share of the model. Matrices lose rows, but never columns."""
+    """Describes the tensors of a typical fragment, small enough to be timed.
+
+    Each kind of tensor makes up the same fraction of it as of the model. To fit, matrices lose
+    rows, but never columns.
+    """
     elements = sum(tensor.elements for tensor in layout.tensors)
     share = min(1 / layout.fragments, SAMPLE_ELEMENTS_MAX / elements)
     tensors = list[LayoutTensor]()
@@ -109,8 +114,9 @@ def sample_tensors(layout: Layout) -> tuple[LayoutTensor, ...]:
         (tensor.shape or (1,), tensor.rule, tensor.is_hidden) for tensor in layout.model_tensors
     )
     for ((rows, *rest), rule, is_hidden), count in kinds.items():
+        # The sample needs `count * share` such tensors. Round that up, and shrink each to match.
         copies = math.ceil(count * share)
-        rows_min = STRIP_ROWS if len(rest) == 1 else 1
+        rows_min = STRIP_ROWS if len(rest) == 1 else 1  # a matrix is merged in strips of rows
         shape = (min(rows, max(rows_min, round(rows * count * share / copies))), *rest)
         like = partial(LayoutTensor, shape=shape, dtype="float32", rule=rule, is_hidden=is_hidden)
         tensors += [like(name=f"{len(tensors) + index:06}", fragment=0) for index in range(copies)]
@@ -137,10 +143,23 @@ def _time_fragment(
     up_seconds += _cpu_seconds(partial(store.put, "delta", delta.parts))
     store.put(global_key(run.name, 0, 0, first.manifest), first.parts)
     offers = tuple(
-        Contribution(index, f"{index:04}", 1, 1, "delta", delta.manifest) for index in range(deltas)
+        Contribution(
+            index, f"{index:04}", tokens=1, inner_steps=1, key="delta", manifest=delta.manifest
+        )
+        for index in range(deltas)
     )
     order = MergeOrder(
-        *(run.name, 0, 0, 1, tensors, 1, offers[:1], first.manifest, None, None, None),
+        run=run.name,
+        round=0,
+        fragment=0,
+        version=1,
+        tensors=tensors,
+        quorum=1,
+        contributions=offers[:1],
+        parameters=first.manifest,
+        momentum=None,
+        report=None,
+        report_round=None,
         settings=merge_settings(run),
         rules=RULES_VERSION,
     )
@@ -161,7 +180,7 @@ def _time_fragment(
     after = Version(global_key(run.name, 0, 2, new.parameters), new.parameters)
     patch = Version(patch_key(run.name, 0, 2, new.patch), new.patch) if new.patch else None
     down_seconds = time_down(DiskStore(store.folder, "none/"), before, after, patch)
-    merge_seconds += storing_seconds / run.store_every_versions
+    merge_seconds += storing_seconds / run.store_every_versions  # only some are stored whole
     return _CpuSeconds(up_seconds, down_seconds, merge_seconds, time_pause(live))
 
 
@@ -172,22 +191,29 @@ def _cpu_seconds(work: Callable[[], object]) -> float:
 
 
 def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob, float]:
-    """The delta, and the CPU seconds of encoding it with an earlier one's residual."""
+    """Encodes the delta between `anchor` and `live`, and returns it with its CPU seconds.
+
+    It encodes twice and times the second, which also adds the first one's quantization error (the
+    residual), as in a run.
+    """
     if max(array.size for array in live.values()) >= codec_loading.LARGE_ELEMENTS_MIN:
         with suppress(Exception):  # a learner then codes without the compiled loops, too
             codec_loading.load_codecs()
     copy = HostCopy(_tensors(anchor), _tensors(live))
     codec = run.codecs.delta
-    _, residual = encode_delta(copy, codec, [] if run.codecs.feeds_back else None, True)
+    _, residual = encode_delta(
+        copy, codec, [] if run.codecs.feeds_back else None, with_activity=True
+    )
     began_seconds = time.process_time()
-    delta, _ = encode_delta(copy, codec, [residual] if residual else None, True)
+    delta, _ = encode_delta(copy, codec, [residual] if residual else None, with_activity=True)
     return delta, time.process_time() - began_seconds
 
 
 def time_down(store: BlobStore, old: Version, new: Version, patch: Version | None) -> float:
-    """The CPU seconds of patching a version and keeping it, or of reading it whole.
+    """The CPU seconds in which a learner gets from the `old` version of a fragment to the `new`.
 
-    `store` stands in for the learner's disk, too.
+    It applies the `patch` and keeps the result, or without one reads the new version whole. `store`
+    stands in for the learner's disk, too.
     """
     shapes = {name: array.shape for name, array in read_tensors(store, *old).items()}
     layout = PartLayout({name: Share.whole(shape) for name, shape in shapes.items()}, shapes)
@@ -198,8 +224,8 @@ def time_down(store: BlobStore, old: Version, new: Version, patch: Version | Non
         read_tensors(store, *new)
     else:
         disk = Disk(store, get_logger("doctor"))
-        steps = open_tensors(store, *patch).read_elements
-        VersionPart(layout, new, staged, 1).patch(disk, old, None, [steps])
+        read_patch = open_tensors(store, *patch).read_elements
+        VersionPart(layout, new, staged, 1).patch(disk, old, None, [read_patch])
     return time.process_time() - began_seconds
 
 

@@ -41,10 +41,11 @@ HOW_TO_START = "repeat your `decodiloco up` command, or start the syncers and th
 
 
 async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity]) -> list[str]:
-    """Gives up the lost events, resets what refers to them, and returns the lines of a report.
+    """Lets a run continue from an old copy of its tape, and returns the lines of a report.
 
-    The loss is recorded on the tape before any evidence is set aside. No blob is destroyed, and an
-    interrupted command can be repeated.
+    The store shows that later events existed; those are given up. The loss is recorded on the tape
+    before that evidence is set aside, and inboxes and mirrors are reset. No blob is destroyed, and
+    an interrupted command can be repeated.
     """
     from streams.nats.connection import connect  # the NATS client loads only where it is used
     from streams.nats.provision import provision, provision_consumers
@@ -71,7 +72,10 @@ async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity
 
 
 async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunState, EventsGivenUp]:
-    """Records the loss and sets its evidence aside. Returns the old copy's state and the event.
+    """Records on an old copy of the tape that the events after its end are lost.
+
+    What proves those events in the store is then set aside, or the run would refuse to start.
+    Returns the copy's state and the recorded event.
 
     Raises UsageError if nothing is lost, TapeLost if there is no copy to continue from, and
     BlobMissing if retention has deleted that copy's newest versions.
@@ -100,10 +104,14 @@ async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunSt
 
 
 async def _record_loss(backends: Backends, state: RunState) -> int:
-    """Takes over, since only a leader writes, and appends EventsGivenUp; returns its position."""
+    """Appends EventsGivenUp to the tape, and returns its position.
+
+    Only the leading syncer may write, so a takeover with the next fence (leader number) precedes
+    it.
+    """
     end = TapeEnd(state.position, state.next_round - 1)
     fence = state.fence + 1
-    lost = await asyncio.to_thread(find_evidence, backends.store, state.run, end, True)
+    lost = await asyncio.to_thread(find_evidence, backends.store, state.run, end, may_read=True)
     takeover = SyncerTookOver(
         syncer=WRITER,
         fence=fence,
@@ -142,9 +150,13 @@ def _check_newest_versions(store: BlobStore, state: RunState) -> None:
 
 
 async def _set_segments_aside(backends: Backends, position: int) -> None:
-    """Moves segments with lost events out of the archive, which would fork. Leaves no gap."""
+    """Moves the archive's segments with lost events away, since new events take their positions.
+
+    It moves the newest first, so that an interruption leaves no gap in the archive.
+    """
     store = backends.store
     names = await asyncio.to_thread(list_segments, store, backends.tape.run)
+    # Only segments that begin near the position, or after it, can have lost events.
     recent = [name for name in names if name.first_position + 2 * RECORDS_MAX > position]
     for index, name in enumerate(recent):
         if not await _is_on_tape(backends, name):

@@ -49,7 +49,11 @@ class LastWriter:
         self._writer = TapeWriter(WRITER, state.fence + 1)
 
     async def append(self, event: Event) -> None:
-        """Appends an event, after a takeover if it is the first."""
+        """Appends an event to the tape.
+
+        Only the leading syncer may write, so the first call takes over with the next fence (leader
+        number).
+        """
         if self.state.fence < self._writer.fence:
             takeover = SyncerTookOver(
                 syncer=WRITER,
@@ -77,7 +81,10 @@ def finished_config(folder: Path) -> Config | None:
 def with_last_writer[T](
     folder: Path, config: Config, replay: ReplayTools, work: Callable[[LastWriter], Awaitable[T]]
 ) -> T:
-    """Runs `work` with a writer for the folder's tape. A stop signal raises KeyboardInterrupt."""
+    """Runs `work` with a writer for a finished run's tape, and returns its result.
+
+    A stop signal raises KeyboardInterrupt.
+    """
     results: list[T] = []
 
     async def run() -> None:

@@ -39,7 +39,7 @@ class Outlook:
         """The forecast as text."""
         found = self.forecast
         now = self.outline.settings
-        overlap, inner_steps = self._needs()
+        overlap, inner_steps = self._needed_settings()
         lines = [
             f"step time: {self.speeds.step_seconds:.3g} s, from {self.step_source}",
             f"network load (must stay below 1): {_describe_load(found.load, now)}",
@@ -68,7 +68,7 @@ class Outlook:
     def as_json(self) -> dict[str, Any]:
         """The fields that --json prints."""
         found = self.forecast
-        overlap, inner_steps = self._needs()
+        overlap, inner_steps = self._needed_settings()
         return {
             "overlap_needed": overlap,
             "inner_steps_needed": inner_steps,
@@ -90,23 +90,29 @@ class Outlook:
             "advice": self._advice(),
         }
 
-    def _needs(self) -> tuple[int, int]:
-        """The overlap and the H that a learner here needs, under the settings in force.
+    def _needed_settings(self) -> tuple[int, int]:
+        """The `window.overlap` and the `inner_steps` that a learner on this connection needs.
 
-        The overlap leaves one step to spare (paper Eq. 3). H is the least that allows this overlap
-        and moves each fragment before its next round.
+        The overlap is how many rounds pass while a fragment is away, with one step to spare (paper
+        Eq. 3). `inner_steps` is the least that allows this overlap and moves each fragment before
+        its next round.
         """
         speeds = self.speeds
         count = self.outline.layout.fragments
         up_bytes, down_bytes = fragment_bytes(self.outline)
         up = up_bytes / speeds.up
         down = down_bytes / speeds.down
-        busy = 2 * speeds.step_seconds + up + down + speeds.fixed_seconds
-        pace = self.outline.settings.inner_steps / count * speeds.step_seconds
+        # From the copy of a fragment until its merge is applied: the transfers, a step of waiting
+        # for step boundaries, and the spare one.
+        busy_seconds = 2 * speeds.step_seconds + up + down + speeds.fixed_seconds
+        round_seconds = self.outline.settings.inner_steps / count * speeds.step_seconds
         load = self.forecast.load
         steps = self.outline.settings.inner_steps
-        across = count * busy / max(1, count - 1) / speeds.step_seconds
-        return math.ceil(busy / pace), math.ceil(max(load.up * steps, load.down * steps, across))
+        # At most `count - 1` rounds overlap, and each lasts `inner_steps / count` steps.
+        steps_for_overlap = count * busy_seconds / max(1, count - 1) / speeds.step_seconds
+        overlap = math.ceil(busy_seconds / round_seconds)
+        inner_steps = math.ceil(max(load.up * steps, load.down * steps, steps_for_overlap))
+        return overlap, inner_steps
 
     def _advice(self) -> list[str]:
         """What would raise this learner's merged fraction, given what limits it."""
@@ -114,15 +120,18 @@ class Outlook:
         run = self.outline.run
         speeds = self.speeds
         advice = []
-        if found.bound in ("line up", "line down"):
+        if found.bound in ("line up", "line down"):  # the connection is too slow
+            # Find the settings that would fit it with the smallest codecs and any `inner_steps`.
             limits = {"adapt.codecs": True, "adapt.inner_steps_max": INNER_STEPS_MAX}
-            free = with_values(run, {**limits, "codecs.delta": "q4", "codecs.fragment": "q4"})
-            line = speeds.line(free, self.outline.layout)
-            fit = fit_connection(free, self.outline.layout, line)
+            unrestricted = with_values(
+                run, {**limits, "codecs.delta": "q4", "codecs.fragment": "q4"}
+            )
+            line = speeds.line(unrestricted, self.outline.layout)
+            fit = fit_connection(unrestricted, self.outline.layout, line)
             is_far = found.settled.is_latency_bound(self.outline.layout, line)
             better = "a shorter round trip" if is_far else "a faster connection"
             advice.append(f"{better}, or longer steps, as with larger batches")
-            # In a short run, a larger H costs more than the learner gains.
+            # In a short run, too large an `inner_steps` leaves too few merges.
             useful_steps_max = max(run.inner_steps, (self.steps or math.inf) / versions_min(run))
             if fit.inner_steps <= useful_steps_max:
                 advice.append(
@@ -136,7 +145,7 @@ class Outlook:
             advice.append(f"set adoption.carry = true{instead}")
         if run.window.overlap == "auto":
             return advice
-        overlap_needed, _ = self._needs()
+        overlap_needed, _ = self._needed_settings()
         if run.window.overlap < overlap_needed:
             advice.append(f"window.overlap is {run.window.overlap}: too few; set it to auto")
         return advice
@@ -150,7 +159,7 @@ def outlook_of(
     steps: int | None,
     sizing: dict[str, Any] | None = None,
 ) -> Outlook:
-    """The outlook for a learner with the measured bandwidth and times.
+    """Builds the forecast for a learner here from the measured bandwidth and times.
 
     `step_seconds` and `steps` are the command's options; a step time on the tape goes first.
     """
@@ -178,7 +187,9 @@ def outlook_of(
         coding_seconds=coding_seconds,
     )
     tokens = outline.step_tokens or run.training.batch_sequences * run.model.context
-    if run.model.source and not outline.step_tokens:  # of chats, only the answers count
+    # With a pretrained model the tokens of a step are unknown, since of chats only the answers
+    # count. So an end in tokens does not tell the steps.
+    if run.model.source and not outline.step_tokens:
         run = run.model_copy(update={"end": run.end.model_copy(update={"tokens": None})})
     learners = max(run.first_learners, run.quorum, outline.learners)
     return Outlook(outline, speeds, source, steps or learner_steps(run, tokens, learners))

@@ -87,7 +87,7 @@ class ArchiveSummary:
         """Takes the next record of the archive."""
         self.chain = Chain(self.chain.run, record.position, record.digest)
         self.time_seconds = record.time_seconds
-        if source := record.source:
+        if source := record.source:  # it records a message; `life` identifies that inbox
             self.inboxes[source.inbox] = source.life, source.sequence
         match record.event:
             case RoundOpened():
@@ -112,7 +112,7 @@ class ArchiveSummary:
             f"run {run} is restored: positions 1 to {chain.position}, {self.step} merges; its last "
             f"record is {chain.digest.hex()[:16]}, written {age_seconds:.0f} s ago"
         )
-        if self.whole is not None:
+        if self.whole is not None:  # the summary of the whole archive, which goes further
             yield (
                 f"lost in the store: merges {self.step + 1} to {self.whole.step}, although they "
                 f"were archived ({self.cause}). Their events are now in "
@@ -187,7 +187,9 @@ async def restore(
     replace: bool = False,
     show_progress: ShowProgress = progress,
 ) -> ArchiveSummary:
-    """Restore the tape and create consumers for `learners`. Resumes an interrupted restore.
+    """Recreates a run's tape on the NATS server from its archive, and summarizes the result.
+
+    It also creates consumers for `learners`, and resumes an interrupted restore.
 
     `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
     SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was created
@@ -213,11 +215,12 @@ async def restore(
             archived = (summary.whole or summary).chain.position
             await restore.delete_tape(connection, run.name, archived)
         restored = await restore.begin_restore(connection, run.name, summary.replicas)
-        if summary.whole is not None:
+        if summary.whole is not None:  # the archive goes on beyond what the store can resume
             await asyncio.to_thread(cut_archive, store, run.name, position)
         with show_progress("writing the tape") as report_progress:
             await append_missing(tape, archive, restored, position, report_progress)
         await asyncio.to_thread(_check_not_grown, store, summary.chain)
+        # The note tells later checks that the blobs of lost events do not mean a lagging tape.
         await asyncio.to_thread(write_note, store, run.name, position, summary.round)
         await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
         await restore.end_restore(connection, run.name, run.regions, summary.replicas)
@@ -251,7 +254,7 @@ def check_archive(
     opening = read_opening(store, summary.opened)
     with show_progress("rebuilding") as report_progress:
         point = find_resume_point(store, opening, archive.records, report_progress)
-    if not point.cause:
+    if not point.cause:  # nothing is missing, so the run resumes at the archive's end
         return summary
     earlier = ArchiveSummary(
         Chain(run), replicas=summary.replicas, whole=summary, cause=point.cause
@@ -264,7 +267,7 @@ def check_archive(
 def cut_archive(store: BlobStore, run: str, position: int) -> None:
     """Moves the events after a position out of the archive, which at no moment has a gap."""
     for name in reversed(list_segments(store, run)):
-        if name.first_position + RECORDS_MAX <= position:
+        if name.first_position + RECORDS_MAX <= position:  # even a full segment ends before it
             return
         segment = read_segment(store, run, name)
         if segment.last <= position:
@@ -279,7 +282,10 @@ def cut_archive(store: BlobStore, run: str, position: int) -> None:
 async def append_missing(
     tape: Tape, archive: FetchedArchive, restored: int, last: int, report_progress: ReportProgress
 ) -> None:
-    """Append the records up to `last` after the first `restored`, which must match the archive."""
+    """Appends the archive's records up to position `last` to the tape.
+
+    An interrupted restore has already written the first `restored`; those are only compared.
+    """
     records = islice(archive.records(), last)
     while batch := await asyncio.to_thread(_next_batch, records):
         existing = [record for record in batch if record.position <= restored]

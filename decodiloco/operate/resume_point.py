@@ -49,15 +49,18 @@ def find_resume_point(
     """
     by_fragment, last, closed_at = _read_versions(opening, read_tape())
     point = ResumePoint(last)
+    # The first reader has only the store, as a syncer. The second also finds inputs on the tape.
     plain = VersionReader(store)
     with_tape = VersionReader(store, plain.cache, find_inputs=InputsFromTape(opening, read_tape))
 
     def check(versions: list[_Version]) -> ResumePoint:
         """`point` if this fragment can be rebuilt there; else the point before its lost version."""
+        # The fragment's newest version at that point.
         index = bisect_right(versions, point.position, key=attrgetter("position")) - 1
         name = versions[index].name
         try:
-            if 0 < closed_at <= point.position:  # it merges no more, so it needs no momentum
+            is_closed = bool(closed_at) and closed_at <= point.position
+            if is_closed:  # the run merges no more, so it needs no momentum
                 with_tape.weights(name)
             else:
                 _make_resumable(name, plain, with_tape)
@@ -65,7 +68,7 @@ def find_resume_point(
                     repair_version(name, with_tape)
         except (VersionLost, BlobCorrupt) as error:
             if isinstance(error, VersionLost):
-                index -= name.version - error.version
+                index -= name.version - error.version  # an older one may be the lost one
             if index == 0:  # the initial version is lost
                 raise
             return ResumePoint(versions[index].position - 1, point.cause or str(error))
@@ -96,7 +99,10 @@ def _make_resumable(version: VersionName, plain: VersionReader, with_tape: Versi
 def _read_versions(
     opening: Opening, envelopes: Iterable[Envelope]
 ) -> tuple[list[list[_Version]], int, int]:
-    """All versions by fragment, the last position, and that of RunClosed or 0."""
+    """Lists the versions of each fragment that a tape has made, oldest first.
+
+    Also returns the tape's last position, and that of RunClosed, or 0 for an open run.
+    """
     records = iter(envelopes)
     first = fold(initial_state(opening), next(records))
     fragments = range(len(first.fragments))

@@ -7,11 +7,9 @@ no syncer, so its pins go right to the tape.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import NotRequired, TypedDict
 
@@ -181,7 +179,10 @@ async def retain(
     unpin: Collection[int] = (),
     budget_mb: int | None = None,
 ) -> RetentionPlan:
-    """Change the pins and compute what would be deleted; if `apply`, set `keep_merges` or a budget.
+    """Carries out `decodiloco retain` on a live run, and returns what the run keeps and deletes.
+
+    Pins, which protect the state at a merge, change at once. A new `keep_merges` or budget is only
+    previewed, unless `apply` is set.
 
     Raises UsageError for a refused pin and for applying to a run that is closing or closed, and
     TransientError if no syncer records a change.
@@ -221,7 +222,10 @@ def retain_stopped(
     unpin: Collection[int] = (),
     budget_mb: int | None = None,
 ) -> RetentionPlan:
-    """Like `retain`, for the recorded tape of a run without a server. It changes nothing."""
+    """Previews what a run without a server keeps and would delete, from its recorded tape.
+
+    It changes nothing, and raises if a change is asked for.
+    """
     _refuse_pins_while_ending(run, pins_after(run, pin, unpin))
     plan, _ = propose(run, keep_merges, budget_mb, apply)
     asks_for_change = apply or pin or unpin
@@ -236,7 +240,10 @@ def retain_stopped(
 def pin_finished_folder(
     folder: Path, pin: Collection[int], unpin: Collection[int], replay: ReplayTools
 ) -> str:
-    """Records a change of pins, and confirms it. Empty unless `up` has finished this run."""
+    """Pins or unpins merges of the finished run in this folder, and returns a confirmation.
+
+    It is empty if there is nothing to change, or `up` has not finished this run.
+    """
     config = finished_config(folder) if pin or unpin else None
     if config is None:
         return ""
@@ -266,7 +273,11 @@ async def pin_finished(writer: LastWriter, pin: Collection[int], unpin: Collecti
 def propose(
     run: StoredRun, keep_merges: int | None, budget_mb: int | None, apply: bool
 ) -> tuple[RetentionPlan, dict[str, object]]:
-    """The plan for these options, and the settings that they change."""
+    """Previews a new `keep_merges` or storage budget for a run.
+
+    Returns what would be kept and deleted, and the settings that would have to change. Raises
+    UsageError if they are to `apply` to a run that is ending.
+    """
     state = run.state
     options = {KEEP_MERGES: keep_merges, BUDGET: budget_mb}
     stated = {key: value for key, value in options.items() if value is not None}
@@ -281,6 +292,7 @@ def propose(
     values = with_budget_values(state, stated)
     values = with_implied_values(state.config, values, state.step, state.tokens)
     limits = {key: str(values[key]) for key in (STATES_MB, HISTORY_MB) if key in values}
+    # `steered` has the settings that were changed while the run ran; pretend that these were.
     proposed = replace(state, steered=tuple((dict(state.steered) | limits).items()))
     plan = plan_retention(replace(run, state=proposed), int(values[KEEP_MERGES]))
     return replace(plan, history_bytes_max_before=MB * state.config.retention.history_mb), values
@@ -294,7 +306,7 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
     keep = state.keep_merges if keep_merges is None else keep_merges
     retention = state.config.retention.model_copy(update={"keep_merges": keep})
     budget = StoreBudget.of(state.config, state.layout, len(state.learners), state.rules)
-    if budget.rebuilds:
+    if budget.rebuilds:  # the run stores few versions whole, and rebuilds the others from deltas
         state_bytes = round(budget.older_state_bytes(retention))
     else:
         state_bytes = whole_state_bytes(run.inventory)
@@ -322,7 +334,11 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
 
 
 def _best_merge(inventory: Inventory, is_score: bool) -> BestMerge | None:
-    """The merge with the lowest validation loss; None before the first evaluation."""
+    """The merge with the lowest validation loss; None before the first evaluation.
+
+    `is_score` says that the losses are negated scores. `kept` tells whether the store still has
+    that merge's model.
+    """
     best = inventory.best()
     if best.overall is None:
         return None
@@ -335,18 +351,29 @@ def _best_merge(inventory: Inventory, is_score: bool) -> BestMerge | None:
 
 
 def _deletable(run: StoredRun, keep_merges: int) -> list[StoredBlob]:
-    """The blobs that a horizon at the end would release; under a budget, the oldest beyond it."""
+    """The present blobs that would be deleted once `keep_merges` further merges have been made.
+
+    Those that current, pinned or otherwise retained states need are not among them. Under a size
+    limit for the history, only the oldest are deleted, until the rest fits.
+    """
     state = run.state
     retention = wanted_retention(state)
     fragments = len(state.fragments)
-    merge = state.step + keep_merges  # when that horizon would be raised
-    kept = plan_horizon(run.inventory, state.position, state.offers, retention, fragments, merge)
-    blobs = run.inventory.blobs_outside(kept)
+    deletion_merge = state.step + keep_merges
+    kept_positions = plan_horizon(
+        run.inventory, state.position, state.offers, retention, fragments, deletion_merge
+    )
+    blobs = run.inventory.blobs_outside(kept_positions)
     if not state.config.retention.history_mb:
         return blobs
     excess_bytes = state.retention.history_bytes - MB * state.config.retention.history_mb
-    freed_bytes = list(accumulate((FILE_BYTES + blob.bytes for blob in blobs), initial=0))
-    return blobs[: bisect_left(freed_bytes, excess_bytes)]
+    oldest = []
+    for blob in blobs:
+        if excess_bytes <= 0:
+            break
+        oldest.append(blob)
+        excess_bytes -= FILE_BYTES + blob.bytes  # the budget also counts an overhead per file
+    return oldest
 
 
 def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> list[int]:
@@ -384,7 +411,7 @@ async def _change_pins(
         return run, "already pinned"
     report = await change_settings(address, [f"{PINS}={pins}"], "decodiloco retain")
     run = await _read_run(connection)
-    # A horizon may have been recorded between the check and the pin.
+    # The syncer may have deleted a state between our check and the pin; then unpin it again.
     states = run.inventory.states
     if gone := [merge for merge in pin if merge <= run.state.step and not states.has(merge)]:
         pins = [merge for merge in run.state.config.retention.pins if merge not in gone]

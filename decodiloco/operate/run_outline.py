@@ -66,9 +66,10 @@ def match_count(model: str) -> re.Match[str] | None:
 def estimate_outline(
     run: RunConfig, model: str | None = None, dtype: Dtype = "float32"
 ) -> RunOutline:
-    """Estimates the outline of a run whose tape cannot be read. Retention is not fitted yet.
+    """Estimates a run's settings and fragments from its config, if its tape cannot be read.
 
-    `model` replaces the config's: a name or folder as in `model.from`, or a count such as `7e9`.
+    `model` replaces the config's: a name or folder as in `model.from`, or a count of parameters
+    such as `7e9`. Retention is not fitted to the store yet.
     """
     count = match_count(model or "")
     if model is not None and count is None:
@@ -89,9 +90,10 @@ def estimate_outline(
 
 
 async def read_outline(config: Config) -> RunOutline | None:
-    """Reads the outline from the tape; None unless the run is open and our key may read it.
+    """Reads a run's settings, fragments and speeds from its tape and store.
 
-    Raises if the store lacks the run, as an empty mount point does, or is ahead of the tape.
+    Returns None unless the run exists and our key may read it. Raises if the store lacks the run,
+    as an empty mount point does, or is ahead of the tape.
     """
     key = Endpoint.from_url(config.here.nats_endpoint).key
     if key is not None and key.identity.role == "merger":
@@ -117,14 +119,16 @@ async def read_outline(config: Config) -> RunOutline | None:
 
 
 def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) -> RunOutline:
-    """The outline that these records show. `is_whole` says that they are the whole tape.
+    """Derives a run's present settings, and its times per step and merge, from its records.
 
-    It does not fold them: they may be only the newest, or those that a learner may read.
+    `is_whole` says that they are the whole tape. Otherwise they are only the newest, so earlier
+    changes of settings are inferred from the codecs and the pace that they show. The run's state is
+    not computed, since a learner's key may not read every record.
     """
     run = opening.run
     values: dict[str, str] = {}
     tokens = merge_seconds = cycle_seconds = None
-    closed_at: dict[int, float] = {}
+    closed_seconds: dict[int, float] = {}
     step_seconds_of: dict[str, float] = {}
     for record in records:
         match event := record.event:
@@ -139,24 +143,26 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
                 if event.manifest.codec in allowed_codecs(run, run.codecs.delta) and not is_whole:
                     values["codecs.delta"] = event.manifest.codec
             case events.WindowClosed():
-                closed_at[event.round] = record.time_seconds
-            case events.FragmentMerged() if event.round in closed_at:
+                closed_seconds[event.round] = record.time_seconds
+            case events.FragmentMerged() if event.round in closed_seconds:
                 merge_seconds = moving_average(
-                    merge_seconds, abs(record.time_seconds - closed_at[event.round])
+                    merge_seconds, abs(record.time_seconds - closed_seconds[event.round])
                 )
                 if event.patch is not None and not is_whole:
                     values["codecs.fragment"] = event.patch.codec
-            case events.RoundOpened() if closed_at:  # earlier paces rest on `window.step_seconds`
+            case events.RoundOpened() if closed_seconds:
+                # Before a window has closed, the pace is only the config's guess.
                 cycle_seconds = event.pace_seconds * run.fragments
                 cycle_steps = int(values.get("inner_steps", run.inner_steps))
     step_seconds = cycle_seconds / cycle_steps if cycle_seconds else None
     may_have_changed = not is_whole and "inner_steps" not in values
     if cycle_seconds and may_have_changed and any(step_seconds_of.values()):
-        # An earlier change of H shows in the pace.
+        # `inner_steps` may have changed before these records. It is then the time of a cycle over
+        # the time of a step, which the learners report.
         step_seconds = median_low(seconds for seconds in step_seconds_of.values() if seconds)
-        most = run.adapt.inner_steps_max or run.inner_steps
+        inner_steps_max = run.adapt.inner_steps_max or run.inner_steps
         values["inner_steps"] = str(
-            round(min(most, max(run.inner_steps, cycle_seconds / step_seconds)))
+            round(min(inner_steps_max, max(run.inner_steps, cycle_seconds / step_seconds)))
         )
     now = with_texts(run, values)
     run = run.model_copy(update={"end": now.end, "retention": now.retention})
@@ -188,7 +194,10 @@ async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
 
 
 def _square_matrices(parameters: float, dtype: Dtype) -> list[TensorSpec]:
-    """Matrices with so many parameters in all, of a decoder's width: twice their cube root."""
+    """Stand-in weight matrices for a model of which only the number of `parameters` is known.
+
+    Their width is like a decoder's: twice the cube root of that number, rounded to a power of two.
+    """
     if not 1e3 <= parameters <= 1e13:
         raise UsageError(f"--model {parameters:g}: expected 1e3 to 1e13 parameters, such as 7e9")
     width = 2 ** round(math.log2(2 * parameters ** (1 / 3)))
@@ -212,16 +221,20 @@ def _model_specs(run: RunConfig, dtype: Dtype) -> list[TensorSpec]:
         folder = fetch_folder("run.model.from", run.model.source, with_weights=False)
         if (folder / lora.ADAPTER_CONFIG).exists():
             _, adapter = lora.read_adapter(run, folder)
-            folder = fetch_folder("the adapter's base", adapter["base_model_name_or_path"], False)
+            folder = fetch_folder(
+                "the adapter's base", adapter["base_model_name_or_path"], with_weights=False
+            )
         config = read_files(folder, [CONFIG_FILE]).get(CONFIG_FILE, b"")
     with torch.device("meta"):
-        model = Gpt(run.model) if config is None else fresh_model(config, 0)
+        model = Gpt(run.model) if config is None else fresh_model(config, seed=0)
         model = lora.wrapped(model, adapter) if adapter else model
-    tables = {
+    embedding_ids = {
         id(module.weight) for module in model.modules() if isinstance(module, torch.nn.Embedding)
     }
     return [
-        TensorSpec(name, tuple(weight.shape), dtype, id(weight) in tables, is_head="head." in name)
+        TensorSpec(
+            name, tuple(weight.shape), dtype, id(weight) in embedding_ids, is_head="head." in name
+        )
         for name, weight in model.named_parameters()
         if weight.requires_grad
     ]

@@ -76,9 +76,9 @@ class SettingsReport:
 async def change_settings(
     address: RunAddress, assignments: Sequence[str], reason: str = "", by: str | None = None
 ) -> SettingsReport:
-    """Applies `key=value` texts.
+    """Asks a live run's syncer to apply `key=value` settings, and reports the recorded change.
 
-    Raises UsageError if refused, TransientError if no syncer answers.
+    Raises UsageError if it is refused, and TransientError if no syncer answers.
     """
     values = parse_assignments(assignments)
     speaker = _login_name() if by is None else check_name(by, "--by")
@@ -109,14 +109,17 @@ def checked_message(
 ) -> SettingsChanged:
     """The message that asks for these values. Raises UsageError if the run would refuse it.
 
-    The syncer checks the same, but the tape has room only for the beginning of its answer.
+    The syncer makes the same checks, but its refusal on the tape is cut short, so they are made
+    here first for the full error.
     """
     try:
         values = with_budget_values(state, asked_values(state.config, values))
-        if not rules_of(state.rules).records_a_budget:
+        if not rules_of(state.rules).records_a_budget:  # an older run gets only what it implies
             values.pop(BUDGET, None)
         check_changeable(values)
-        with_checked_values(state.config, with_implied_values(state.config, values, 0, 0))
+        with_checked_values(
+            state.config, with_implied_values(state.config, values, merges=0, tokens=0)
+        )
         texts = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
         message = SettingsChanged(
             speaker=speaker, round=0, values=texts, reason=reason, life=random_incarnation(), said=1
@@ -134,7 +137,7 @@ def _own_record(
 ) -> tuple[int, SettingsChanged] | None:
     """The position and event that record `message`, or None. Raises UsageError if it is refused."""
     match event:
-        case SettingsChanged(life=message.life):
+        case SettingsChanged(life=message.life):  # a random number that identifies the sender
             return position, event
         case MessageRefused(source=source, reason=why) if source.endswith(f".{message.speaker}"):
             raise UsageError(f"the syncer refused the change: {why}")
@@ -153,7 +156,7 @@ def _report(before: RunState, after: RunState, event: SettingsChanged) -> Settin
     warnings = []
     if "quorum" in values and after.quorum > live:
         warnings.append(f"{live} learners are live; nothing is merged until {after.quorum} are")
-    merged_steps = after.merged_steps.get(0, 0)
+    merged_steps = after.merged_steps.get(0, 0)  # of fragment 0, which stands for all
     warmup_end = new.outer.options.get("warmup_end", 0)
     if "outer.momentum" in values and merged_steps < warmup_end:
         warnings.append(
@@ -181,12 +184,15 @@ def _login_name() -> str:
 
 
 def asked_values(run: RunConfig, values: Mapping[str, Any]) -> dict[str, Any]:
-    """A user's values, with those that a live run can take as texts, and `auto` as its number.
+    """Checks the settings that a user wants to change, and returns them in normal form.
 
-    Raises UsageError for an unknown key, and for one that no run can change.
+    Those that a live run can change become text, as on the tape. An outer optimizer's `auto`
+    becomes the number that it stands for. Raises UsageError for an unknown key, and for one that no
+    run can change.
     """
     known = flatten(run.model_dump())
-    with_checked_values(run, {key: values[key] for key in values if key not in known})
+    unknown = {key: values[key] for key in values if key not in known}
+    with_checked_values(run, unknown)  # only for its error
     check_forkable(values)
     asked = {
         key: as_text(value) if key in CHANGEABLE_KEYS else value for key, value in values.items()
@@ -202,12 +208,13 @@ def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, 
         return dict(values)
     run = with_checked_values(state.config, values)
     names = [key.removeprefix("retention.") for key in values if key.startswith("retention.")]
+    # Fit around what a live run cannot change, and what the user has stated.
     given = unchangeable(run.retention).model_dump(exclude_unset=True)
     given |= run.retention.model_dump(include={*names})
     budget = StoreBudget.of(run, state.layout, len(state.learners), state.rules)
     fitted = budget.fitted(RetentionConfig(**given))
     chosen = {KEEP_MERGES: fitted.keep_merges, STATES_MB: fitted.states_mb}
-    if budget.rebuilds:
+    if budget.rebuilds:  # only runs that rebuild versions from deltas limit their history's size
         chosen[HISTORY_MB] = fitted.history_mb
     return {key: as_text(value) for key, value in chosen.items()} | dict(values)
 

@@ -112,11 +112,13 @@ class Shrinking:
         retention = self._writer.state.config.retention
         retention = retention.model_copy(update={"states_mb": 0, "pins": tuple(merges_to_keep)})
         kept = await self._kept_at_end(retention)
-        await self._read_back(merges_to_keep, kept)
+        await self._check_intact(merges_to_keep, kept)
         await self._store_kept_versions(kept)
-        await self._pass_snapshots(retention)  # the state has room for only so many
+        # Deletion advances from snapshot to snapshot, and only so many can wait. So use those up,
+        # and then add one at the tape's end.
+        await self._delete_up_to_snapshots(retention)
         await self._store_snapshot()
-        await self._pass_snapshots(retention)
+        await self._delete_up_to_snapshots(retention)
 
     async def inventory(self) -> Inventory:
         return await self._jobs.inventory_at(self._writer.state)
@@ -139,11 +141,15 @@ class Shrinking:
         fragments = len(state.fragments)
         return plan_horizon(inventory, state.position, (), retention, fragments, state.step)
 
-    async def _read_back(self, merges: list[int], kept: tuple[int, ...]) -> None:
-        """Checks these states in full before the tape gives up any other."""
+    async def _check_intact(self, merges: list[int], kept: tuple[int, ...]) -> None:
+        """Checks that the states at these `merges` can be rebuilt without the blobs to be deleted.
+
+        `kept` are the tape positions of the events whose blobs stay. Raises BlobMissing for a
+        damaged state.
+        """
         state = self._writer.state
         inventory = await self.inventory()
-        # An interrupted sweep may have left some of what it released.
+        # The blobs to delete, with those that an interrupted deletion has left.
         keys = [*inventory.released().keys, *inventory.release_by(state.position, kept).keys]
         for merge in merges:
             release = Release(keys, merges_of_state(inventory, merge))
@@ -159,7 +165,11 @@ class Shrinking:
                 ) from None
 
     async def _store_kept_versions(self, kept: tuple[int, ...]) -> None:
-        """Stores a kept version whole where the blobs that would rebuild it take more."""
+        """Stores each remaining version of a fragment whole, where that saves space.
+
+        Otherwise the deltas that rebuild it would have to stay. `kept` are the tape positions of
+        the events whose blobs stay.
+        """
         versions = VersionReader(self._store)
         earlier: list[int] = []
         for position in kept:
@@ -187,13 +197,17 @@ class Shrinking:
         manifest = put_small(self._store, key_of, encode_state(state))
         await self._writer.append(SnapshotStored(position=state.position, manifest=manifest))
 
-    async def _pass_snapshots(self, retention: RetentionConfig) -> None:
-        """Raises the horizon to each waiting snapshot in turn, and sweeps below it."""
+    async def _delete_up_to_snapshots(self, retention: RetentionConfig) -> None:
+        """Deletes the blobs that are not retained, up to each waiting snapshot in turn.
+
+        The horizon is the tape position before which blobs may go. Each round records a new horizon
+        at the next snapshot, and then sweeps: it deletes the blobs, and records that.
+        """
         while True:
             state = self._writer.state
             horizon = state.retention.horizon
             if horizon is not None and not horizon.swept:
-                # First, so that no command offers a deleted state if this one is killed.
+                # Announce first, so that no command offers a deleted state if this one is killed.
                 inventory = await self.inventory()
                 await self._announce(inventory.states.ranges())
                 blobs, size_bytes = await self._jobs.sweep(state)

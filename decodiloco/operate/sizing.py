@@ -14,7 +14,7 @@ from decodiloco.operate.fragment_costs import (
     FragmentCosts,
 )
 from decodiloco.operate.run_outline import RunOutline
-from decodiloco.process.units import format_size
+from decodiloco.process.units import MBIT_PER_BYTE, format_size
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.retention.budget import StoreBudget
 from decodiloco.retention.store_size import MB, learner_bytes
@@ -59,15 +59,17 @@ class Hosts:
 def sizing_of(
     outline: RunOutline, hosts: Hosts, costs: FragmentCosts, write_rate: float = math.inf
 ) -> dict[str, Any]:
-    """The run's needs, as `--json` prints them. Cores and rates keep the pace of H steps.
+    """Computes the time, cores, bandwidth and storage that a run needs, as `--json` prints them.
 
-    Each rank encodes its shard of every fragment, and a host merges on all its cores. The cycle is
-    that without mergers and on fast connections; the shared one has the syncer, and learners
-    without GPUs, on one host. `write_rate` is the store's in bytes per second, if known.
+    Cores and rates are those that keep up with training. Each rank encodes its shard of every
+    fragment, and a host merges on all its cores. `cycle_seconds` assumes no mergers and fast
+    connections; the shared cycle has the syncer, and learners without GPUs, on one host.
+    `write_rate` is the store's in bytes per second, if known.
     """
     layout = outline.layout
     now = outline.settings
     count = sum(tensor.elements for tensor in layout.tensors)
+    # These are seconds and bytes in one cycle, in which every fragment is merged once.
     steps = now.inner_steps * hosts.step_seconds
     coding = count * (costs.up_ns + costs.down_ns) / 1e9
     merging = count * costs.merge_ns / 1e9
@@ -75,7 +77,7 @@ def sizing_of(
     memory, disk = learner_bytes(layout)
     up = model_bytes(layout, now.delta)
     down = model_bytes(layout, now.fragment)
-    merged = down + budget.whole_bytes / budget.stores_every
+    merged = down + budget.whole_bytes / budget.stores_every  # what the syncer writes
     seconds = {
         "steps": steps,
         "coding": coding / (hosts.ranks * hosts.threads),
@@ -85,7 +87,8 @@ def sizing_of(
     bound = max(seconds, key=seconds.__getitem__)
     pauses = count * costs.pause_ns / 1e9
     working = SHARED_HOST_FACTOR * (hosts.learners * (coding + pauses) + merging) / hosts.cores
-    # Two merges at a time take turns at the cores and the disk (mean value analysis).
+    # Two merges at a time take turns at the cores and the disk. By mean value analysis, with
+    # demands a and b, one ends every (a^2 + a b + b^2) / (a + b) = a + b^2 / (a + b) seconds.
     shared = working + seconds["storing"] ** 2 / (working + seconds["storing"])
     return {
         "model": outline.source,
@@ -102,10 +105,10 @@ def sizing_of(
         "coding_cores": coding / steps,
         "merging_cores": merging / steps,
         "mergers": math.ceil(seconds["merging"] / steps) if seconds["merging"] > steps else 0,
-        "up_mbit": 8e-6 * up / steps,
-        "down_mbit": 8e-6 * down / steps,
-        "store_write_mbit": 8e-6 * merged / steps,
-        "store_read_mbit": 8e-6 * hosts.learners * up / steps,
+        "up_mbit": MBIT_PER_BYTE * up / steps,
+        "down_mbit": MBIT_PER_BYTE * down / steps,
+        "store_write_mbit": MBIT_PER_BYTE * merged / steps,
+        "store_read_mbit": MBIT_PER_BYTE * hosts.learners * up / steps,
         "memory_bytes": memory,
         "disk_bytes": disk,
         "syncer_state_bytes": STATE_BYTES_PER_ELEMENT * count,

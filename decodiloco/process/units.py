@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+MBIT_PER_BYTE = 8e-6
+
 
 def format_age(seconds: float) -> str:
     """A duration in one unit. Clocks differ, so it may be negative, which is shown as 0."""
