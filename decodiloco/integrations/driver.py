@@ -81,18 +81,17 @@ class TrainerDriver:
     alone: AloneMember  # only in phase ALONE
 
     def __init__(self, config: Path | str | Config | None, learner: str | None) -> None:
-        """Without a `config`, the run is the launcher's, and its learners share the work.
+        """Sets up a trainer's state as a learner, before it has joined a run.
 
-        They then divide the script's epochs or steps (its length) between them. With a config, each
-        learner trains the whole length.
+        Without a `config`, the run is the launcher's, whose learners divide the script's epochs or
+        steps (its length) between them. With one, each learner trains the whole length.
         """
         self.phase = Phase.ALONE if is_alone(config) else Phase.IDLE
         self.shares_length = config is None
         self.exits = ExitStack()  # undoes all that one training has started
         self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, what keeps it with the run
-        self.epoch_periods: dict[
-            FollowedSchedule, int
-        ] = {}  # epochs per step, if it goes by epochs
+        # For each schedule that is stepped by epochs, the epochs between two of its steps.
+        self.epoch_periods: dict[FollowedSchedule, int] = {}
         self.epochs_max = sys.maxsize  # the trainer's own limit, which may be above its length
         self.leave: LeaveReason | None = None  # if set, the next reported step leaves the run
         self._shared_length: SharedLength | None = None  # this learner's part of the script's work
@@ -127,10 +126,8 @@ class TrainerDriver:
     @property
     def outlasts_script(self) -> bool:
         """Whether this learner has more steps than the script, as in a run with a later end."""
-        return (
-            self._shared_length is not None
-            and self._shared_length.position.total > self._shared_length.length.steps
-        )
+        shared = self._shared_length
+        return shared is not None and shared.position.total > shared.length.steps
 
     @property
     def has_cut_epochs(self) -> bool:
@@ -142,9 +139,8 @@ class TrainerDriver:
         """The epochs of a shared length that are done. One that was cut counts as whole."""
         progress = self.session.progress
         if self._shared_length is not None and self.has_cut_epochs:
-            progress += (
-                self._shared_length.position.cut_batches / self._shared_length.position.total
-            )
+            position = self._shared_length.position
+            progress += position.cut_batches / position.total
         return min(progress * self.session.length.epochs, self.epochs_max)
 
     def has_had_all_epochs(self, done: int) -> bool:
@@ -215,11 +211,9 @@ class TrainerDriver:
             shared = join_script(None, self._learner, trained, length, defaults=defaults)
             # A run that was created to compare losses cannot switch to a score.
             self._score_metric = score if shared.member.opened.evaluates_reward else ""
-            criterion = (
-                Criterion(self._score_metric, greater_is_better=True)
-                if self._score_metric
-                else None
-            )
+            criterion = None
+            if self._score_metric:
+                criterion = Criterion(self._score_metric, greater_is_better=True)
             session = Session(trained, shared, criterion=criterion)
             shared.schedules = self.schedules.values()
             self._shared_length = shared
@@ -346,7 +340,7 @@ class TrainerDriver:
         of the script's steps has its learning-rate schedules moved to the run's progress.
         """
         self._enter_phase_after("before_batch")
-        self.session.resume_training(self._new_epoch is not None)
+        self.session.resume_training(begins_epoch=self._new_epoch is not None)
         shared = self._shared_length
         position = shared.position if shared else None
         # A learner that has made every step of the script has its schedulers in the right place.
@@ -399,9 +393,9 @@ class TrainerDriver:
         if not self.shares_length:
             return
         name = self._score_metric or loss_name
-        losses = (
-            [] if self._score_metric else [metric for metric in metrics if "loss" in metric.lower()]
-        )
+        losses = []
+        if not self._score_metric:
+            losses = [metric for metric in metrics if "loss" in metric.lower()]
         key = name if name in metrics else min(losses, key=len, default=None)
         if key is None:
             warn(f"the run gets no validation loss: the evaluation has no metric like {name}")

@@ -190,7 +190,7 @@ class LightningLearner(_EitherCallback):
         loss = (outputs or {}).get("loss")
         if loss is not None:  # Lightning has divided it by the accumulation
             self._unreported.add(self._count_tokens(batch), loss * trainer.accumulate_grad_batches)
-        elif not module.automatic_optimization:
+        elif not module.automatic_optimization:  # a manual step need not return its loss
             self._unreported.add(self._count_tokens(batch), float("nan"))
         if driver.phase is Phase.COMPUTING and trainer.global_step != self._step_before_batch:
             self._unreported = MicroBatches()  # a scaler skipped the step
@@ -205,7 +205,7 @@ class LightningLearner(_EitherCallback):
         if has_stepped and driver.shares_length:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-            self._allow_a_step()
+            self._extend_max_steps()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
         """Notes the metrics that schedulers and callbacks monitor, to save them for a restart.
@@ -358,9 +358,8 @@ class LightningLearner(_EitherCallback):
         self._begin_epoch(counters.epochs)
         self._keep_resumed_file()
         # First in line, it runs after every `on_train_start` and before any hook of the epoch.
-        first = import_for(trainer, "callbacks").LambdaCallback(
-            on_train_epoch_start=self._begin_training
-        )
+        callback_types = import_for(trainer, "callbacks")
+        first = callback_types.LambdaCallback(on_train_epoch_start=self._begin_training)
         trainer.callbacks = [first, *trainer.callbacks]
         try:
             run()
@@ -431,9 +430,9 @@ class LightningLearner(_EitherCallback):
         if not self.session.finished:
             epoch = self._driver.next_epoch(done)
             set_epochs(self._trainer, epoch)
-            self._allow_a_step()
+            self._extend_max_steps()
 
-    def _allow_a_step(self) -> None:
+    def _extend_max_steps(self) -> None:
         """Raises `max_steps` by one if the trainer has reached it, but the run goes on."""
         loop = self._trainer.fit_loop.epoch_loop
         steps = self._trainer.global_step

@@ -25,11 +25,8 @@ def state_of(callback: Any, callback_types: Any) -> StatePart:
             state["best_k_models"] = {best: scores[best]} if best in scores else {}
         return state
 
-    get = (
-        checkpoint_state
-        if isinstance(callback, callback_types.ModelCheckpoint)
-        else callback.state_dict
-    )
+    is_checkpointer = isinstance(callback, callback_types.ModelCheckpoint)
+    get = checkpoint_state if is_checkpointer else callback.state_dict
     return StatePart(type(callback).__name__, get, callback.load_state_dict)
 
 

@@ -28,7 +28,10 @@ class BatchFeed:
     def __init__(
         self, data: DataSource, use_state: bool, position: Callable[[], tuple[Session, Any] | None]
     ) -> None:
-        """`position` gives the session and the data's saved position; None while not training."""
+        """Wraps the training data; nothing is read until Lightning iterates over it.
+
+        `position` gives the session and the data's saved position, or None while not training.
+        """
         self.data = data
         self._use_state = use_state
         self._position = position

@@ -32,5 +32,6 @@ def schedulers_of(trainer: Any, module: Any) -> list[Any]:
 
 
 def model_checkpoints(trainer: Any) -> list[Any]:
+    """The trainer's callbacks that are a `ModelCheckpoint`."""
     kind = import_for(trainer, "callbacks").ModelCheckpoint
     return [callback for callback in trainer.checkpoint_callbacks if isinstance(callback, kind)]

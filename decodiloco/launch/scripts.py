@@ -118,7 +118,9 @@ def script_process(
     launch = replace(launch, stage_file=str(folder.resolve() / "logs" / f"{name}.stage"))
     launch = replace(launch, files=shlex.join(named_files(command)))
     added = {"PYTHONUNBUFFERED": "1", **variables, **launch.variables()}
-    return ProcessSpec(name, launch.learner, "", tuple(command), variables=tuple(added.items()))
+    return ProcessSpec(
+        name, launch.learner, module="", arguments=tuple(command), variables=tuple(added.items())
+    )
 
 
 class _LateFailure(NamedTuple):
@@ -174,9 +176,7 @@ class ScriptLearners:
         self._gate: StartGate | None = None  # with several learners, from `run` on
         self._starts_early = False  # the others start beside the first, and wait at the gate
         self._has_stepped = False  # some learner has survived its first step
-        self._has_trained = (
-            False  # some learner has taken `inner_steps` steps, or all that the run needed
-        )
+        self._has_trained = False  # some learner has made `inner_steps` steps, or all of its own
         self._has_finished = False  # some learner has the final model
         self._may_yet_train = {spec.id for spec in learners}  # ids not known to fail or be done
         self._joined: set[str] = set()  # ids whose script has got past `join` in some attempt
@@ -228,9 +228,10 @@ class ScriptLearners:
         return sorted(id_ for id_, stages in self.done.items() if stages[stage])
 
     async def stop(self) -> None:
-        """Passes Ctrl-C on as SIGINT, and any other stop as SIGTERM. Cancel `run` first.
+        """Stops all scripts: after Ctrl-C with SIGINT, otherwise with SIGTERM. Cancel `run` first.
 
-        A script that waits for input takes no further step, at which it would leave.
+        A script leaves the run at its next step. One that waits at a prompt makes none, so it is
+        killed sooner.
         """
         is_prompting = self._display.is_prompting
         seconds = SIGKILL_SECONDS if is_prompting else SIGTERM_SECONDS
