@@ -57,7 +57,8 @@ def test_without_a_recent_python_it_stops_before_any_download(make, tmp_path, py
 def test_the_python_of_the_pins_is_preferred_to_the_default_one(make, tmp_path, default):
     assert make({"python3": default, f"python{PINNED}": PINNED}).returncode == 0
 
-    assert "-c constraints.txt" in (tmp_path / "pip.log").read_text()
+    log = (tmp_path / "pip.log").read_text()
+    assert log.startswith(f"({PINNED.replace('.', ', ')})") and "-c constraints.txt" in log
 
 
 def test_a_later_python_gets_no_pins(make, tmp_path):
