@@ -111,37 +111,43 @@ class BatchDeletingStore(Protocol):
         """Deletes up to DELETE_BATCH_KEYS blobs. Returns the keys that still need `delete`."""
 
 
+class _Call:
+    """A call of a store that is under way, and when it last moved bytes."""
+
+    def __init__(self, moved_seconds: float) -> None:
+        self.moved_seconds = moved_seconds
+
+
 class CallProgress:
     """When each call of a store that is under way last moved bytes. Thread-safe."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.moves = 0  # rises whenever a call reports progress
         self._clock = clock
-        self._calls: dict[object, list[float]] = {}  # each list holds the time of the last progress
+        self._calls: set[_Call] = set()
 
     @contextmanager
     def track(self) -> Iterator[Callable[[], None]]:
         """Tracks one call. Yields the function with which it reports progress."""
-        key = object()
-        moved_seconds = [self._clock()]
+        call = _Call(moved_seconds=self._clock())
 
         def on_progress() -> None:
-            moved_seconds[0] = self._clock()
+            call.moved_seconds = self._clock()
             self.moves += 1
 
-        self._calls[key] = moved_seconds
+        self._calls.add(call)
         try:
             yield on_progress
         finally:
-            del self._calls[key]
+            self._calls.remove(call)
 
     def silent_seconds(self) -> float | None:
         """The longest time for which a call has not moved; None while there is no call."""
-        calls = self._calls.copy().values()
+        calls = self._calls.copy()  # other threads add and remove calls
         if not calls:
             return None
         now_seconds = self._clock()
-        (oldest_seconds,) = min(calls)
+        oldest_seconds = min(call.moved_seconds for call in calls)
         return now_seconds - oldest_seconds
 
 
@@ -154,7 +160,7 @@ def progress_of(store: object) -> CallProgress | None:
 def put_all(store: BlobStore, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
     """Stores all blobs, in no certain order. After a failure, any of them may exist."""
     if isinstance(store, DistantStore):
-        # Not in the store's own pool, whose threads send the parts of each.
+        # Upload them at once, on new threads: the store's own pool is needed for their parts.
         with ThreadPoolExecutor(len(blobs), "put") as pool:
             for upload in [pool.submit(store.put, key, parts) for key, parts in blobs]:
                 upload.result()
@@ -184,7 +190,10 @@ def delete_all(store: BlobStore, keys: Sequence[str], check: Callable[[], None])
 def map_requests[Item, Result](
     store: BlobStore, request: Callable[[Item], Result], items: Sequence[Item], at_once: int
 ) -> list[Result]:
-    """The result for each item. In a distant store, so many requests share their round trip."""
+    """Calls `request` for each item and returns the results in order.
+
+    For a store across a network, `at_once` requests run in parallel to hide its latency.
+    """
     if not isinstance(store, DistantStore):
         return [request(item) for item in items]
     with ThreadPoolExecutor(at_once, "request") as pool:
@@ -270,7 +279,7 @@ class JoinedParts:
         return bytes(self.view_range(start, stop))
 
     def view_range(self, start: int, stop: int) -> Part:
-        """Like `copy_range`, but a range within one part is not copied."""
+        """A range of the joined bytes: a view if it lies within one part, otherwise a copy."""
         pieces = []
         index = bisect_right(self._starts, start) - 1
         while index < len(self._parts) and self._starts[index] < stop:

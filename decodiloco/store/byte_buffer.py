@@ -239,7 +239,7 @@ def allocate_in_memory(nbytes: int) -> MemoryBuffer | None:
     if nbytes <= MEMORY_BYTES_MAX:
         return MemoryBuffer(nbytes)
     with _lock:
-        # Pages count as free until they are written to.
+        # The system counts pages as free until they are written to, so add our live buffers.
         promised_bytes = sum(large.nbytes for large in _large_buffers)
         if promised_bytes + nbytes > FREE_MEMORY_FRACTION * free_memory_bytes():
             return None

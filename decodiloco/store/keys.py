@@ -185,7 +185,11 @@ def stored_names(is_whole: bool, has_patch: bool) -> tuple[str, ...]:
 def version_blobs(
     run: str, fragment: int, version: int, round_number: int, manifests: VersionManifests
 ) -> dict[str, tuple[str, Manifest]]:
-    """Key and manifest of each blob that a merge made, by the names in `VERSION_BLOBS`."""
+    """Key and manifest of each blob that a merge made, by the names in `VERSION_BLOBS`.
+
+    Only a compressed version has a patch, its change from the version before, and a residual, the
+    error that the compression left.
+    """
     blobs = {
         "parameters": (
             global_key(run, fragment, version, manifests.parameters),

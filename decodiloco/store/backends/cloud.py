@@ -39,16 +39,18 @@ class CloudStore(ABC):
     is_distant = True
 
     def __init__(self, url: str) -> None:
+        """Checks a gs:// or az:// URL, and creates the client from its optional package."""
         self.url = url.rstrip("/")
         scheme = url[:2]
-        extra, module, name = CLIENTS[scheme]
+        extra, module, class_name = CLIENTS[scheme]
         if not re.fullmatch(r"..://[a-z0-9][\w.-]+(/\w[\w.-]*)*", self.url, re.ASCII):
             raise ConfigInvalid(f"store {scheme}://...: write {scheme}://bucket/prefix, no secrets")
         try:
-            client = getattr(import_module(module), name)
+            client_class = getattr(import_module(module), class_name)
         except ImportError:
             raise ConfigInvalid(f'store {self.url}: pip install "decodiloco[{extra}]"') from None
-        self._files = self._call("client", lambda _: client(use_listings_cache=False))
+        # `_call` only translates the errors here; "client" stands in for a key in their text.
+        self._files = self._call("client", lambda _: client_class(use_listings_cache=False))
         self._uploads = TransferPool(host_connections())
 
     def put(self, key: str, parts: Sequence[blobs.Part]) -> None:
@@ -145,7 +147,9 @@ class CloudStore(ABC):
     def _upload(self, path: str, body: blobs.JoinedParts, start: int, stop: int) -> None:
         """Stores a range of the body as an object, over one connection."""
         size_bytes = stop - start
-        if size_bytes <= PART_BYTES:  # gcsfs's default is MIME, where a last byte CR is ambiguous
+        if size_bytes <= PART_BYTES:
+            # `chunksize` keeps gcsfs from its default, a MIME multipart upload, in which a final
+            # carriage return cannot be told from the boundary.
             options = {"chunksize": size_bytes or 1} if path.startswith("gs:") else {}
             self._files.pipe_file(path, body.copy_range(start, stop), **options)
             return
@@ -203,7 +207,11 @@ class GoogleStore(CloudStore):
         return storage_class
 
     def _delete_idle_pieces(self, folder: str, idle_seconds: float) -> int:
-        """Deletes each upload whose newest piece is so old, or all with 0. Returns how many."""
+        """Deletes the temporary objects that interrupted parallel uploads have left behind.
+
+        An upload counts as interrupted if its newest piece is `idle_seconds` old; with 0, all do.
+        Returns the number of such uploads.
+        """
         uploads: dict[str, dict[str, float]] = defaultdict(dict)  # when each piece was written
         for name, info in self._files.find(folder, detail=True).items():
             file_name = name.rpartition("/")[2]
@@ -222,6 +230,7 @@ class GoogleStore(CloudStore):
             self._upload(path, body, 0, body.nbytes)
             return
         upload = f"{path}{PIECE_MARK}{secrets.token_hex(8)}"
+        # The smallest multiple of PART_BYTES that gives at most PIECES_MAX pieces.
         piece_bytes = PART_BYTES * math.ceil(body.nbytes / (PIECES_MAX * PART_BYTES))
         stored: list[str] = []
 
@@ -260,9 +269,9 @@ class GoogleStore(CloudStore):
             "softDeleted": f"turn off soft delete: {update} --clear-soft-delete",
             "versions": f"turn off versioning: {update} --no-versioning",
         }
-        return [remedy for kind, remedy in remedies.items() if self._lists(bucket, name, kind)]
+        return [remedy for kind, remedy in remedies.items() if self._is_listed(bucket, name, kind)]
 
-    def _lists(self, bucket: str, name: str, kind: str) -> bool:
+    def _is_listed(self, bucket: str, name: str, kind: str) -> bool:
         """Whether the bucket has this object in a listing with the option `kind`."""
         query = {"prefix": name, kind: "true"}
         try:
@@ -324,9 +333,11 @@ class AzureStore(CloudStore):
             "versions": f"turn off versioning: {update} --enable-versioning false",
         }
         loop = self._files.loop
-        return [remedy for kind, remedy in remedies.items() if sync(loop, self._lists, path, kind)]
+        return [
+            remedy for kind, remedy in remedies.items() if sync(loop, self._is_listed, path, kind)
+        ]
 
-    async def _lists(self, path: str, kind: str) -> bool:
+    async def _is_listed(self, path: str, kind: str) -> bool:
         """Whether the container has this blob in a listing that includes `kind`."""
         container, name, _ = self._files.split_path(path)
         client = self._files.service_client.get_container_client(container)

@@ -97,6 +97,7 @@ class LocalStore:
         with self._translate_errors(f"cannot write blob {key}"), progress.track() as on_progress:
             self._make_durable_folder(path.parent)
             stored_bytes = _file_size(path)
+            # A large blob may have been built in a temporary file of this store; see `stage`.
             staged = parts.buffer if isinstance(parts, LazyParts) else None
             if stored_bytes is None:
                 if isinstance(staged, StagedFile) and staged.store is self:
@@ -127,7 +128,7 @@ class LocalStore:
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         """Reads a range; a large one is mapped into memory where that is safe."""
         path = f"{self.folder}/{checked_key(key)}"  # a Path takes longer than a small read
-        what = f"cannot give blob {key}"  # recorded on the tape
+        what = f"cannot give blob {key}"  # do not reword: this error text is stored in events
         with self._translate_errors(what), self.progress.track():
             try:
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -198,20 +199,22 @@ class LocalStore:
                     yield key
 
     def _walk_in_order(self, prefix: str, after: str) -> Iterator[str]:
-        """The keys after `prefix + after`, sorted.
+        """Yields the keys below `prefix` that sort after `prefix + after`, in order.
 
-        A folder gives its names only all at once, so each is examined only when its turn comes.
+        Callers often want only the first few. So a folder's names go into a heap, and a name is
+        checked for being a file or a subfolder only when it is the smallest one left.
         """
         folder = self.folder / prefix
         try:
             names = os.listdir(folder)  # noqa: PTH208  # a Path for each takes many times as long
         except FileNotFoundError, NotADirectoryError:
             return
+        # A name that `after` starts with may be the subfolder in which the listing begins.
         names = [name for name in names if name > after or after.startswith(name)]
         heapq.heapify(names)
         while names:
             name = heapq.heappop(names)
-            if name.endswith("/"):
+            if name.endswith("/"):  # a subfolder, which the last branch has put back
                 if name > after:
                     yield from self._walk_in_order(prefix + name, "")
                 elif after.startswith(name):
@@ -374,9 +377,9 @@ class DiskStore(LocalStore):
                     if spent and self._path(spent).stat().st_size == body.nbytes:
                         self._path(spent).rename(temporary)
                 usage = shutil.disk_usage(path.parent)
-                is_new = not temporary.exists()
+                is_new = not temporary.exists()  # it exists if the spent file is reused
                 lacks_space = usage.total > 0 and usage.free < body.nbytes
-                if is_new and lacks_space:  # fail before any lazy part is computed
+                if is_new and lacks_space:  # fail before any time is spent on computing parts
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 with temporary.open("xb" if is_new else "r+b") as file:
                     if is_durable:

@@ -82,9 +82,14 @@ def url_to_record(url: str, endpoint: str | None) -> str:
 
 
 def recorded_store(opened: RunOpened, endpoint: str | None) -> str:
-    """The URL of the tape's store. Raises UsageError rather than try its bucket's name at AWS."""
+    """The URL of the blob store that a run's first event records.
+
+    `ENDPOINT_MARK` at its end says that the bucket is on an S3 server other than AWS. Raises
+    UsageError if no endpoint is given for such a bucket, since the requests would go to AWS.
+    """
     url = opened.store.removesuffix(ENDPOINT_MARK)
-    if url != opened.store and not _has_endpoint(endpoint):
+    needs_endpoint = url != opened.store
+    if needs_endpoint and not _has_endpoint(endpoint):
         raise UsageError(
             f"run {opened.run} keeps its blobs in {sanitize(url)} on an S3 server that the tape "
             "does not name; name it with --store-endpoint URL, or give the run's run.toml"

@@ -185,7 +185,7 @@ class S3Store:
 
         Versions cost nothing if `delete` may remove them.
         """
-        if self._client.hosted:  # a folder of the host
+        if self._client.hosted:  # the run's host serves a folder as S3, which keeps nothing
             return DeletionProbe()
         path = self._object_key(key)
         self.put(key, [b"?"])
@@ -226,7 +226,7 @@ class S3Store:
                     if not idle_seconds or self._last_activity(prefix, upload) <= before:
                         self._call(prefix, "abort_multipart_upload", **request)
                         count += 1
-            last_page = page
+            last_page = page  # markers that do not advance would repeat this page forever
             page = {name: response.get(f"Next{name}", "") for name in UPLOAD_MARKERS}
             if not response.get("IsTruncated") or page == last_page:
                 return count
@@ -257,11 +257,11 @@ class S3Store:
     def _list(self, prefix: str, after: str, page_keys: int) -> Iterator[str]:
         """The keys in the server's order. A page is requested only when it is needed."""
         path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
-        start = len(path) - len(prefix)
+        root_length = len(path) - len(prefix)  # of the store's own prefix, which keys leave out
         page = {"StartAfter": path + after} if after else {}
         while True:
             response = self._call(prefix, "list_objects_v2", Prefix=path, MaxKeys=page_keys, **page)
-            names = (str(entry["Key"])[start:] for entry in response.get("Contents", ()))
+            names = (str(entry["Key"])[root_length:] for entry in response.get("Contents", ()))
             yield from (name for name in names if is_key(name) and name > prefix + after)
             if not response.get("IsTruncated"):
                 return
@@ -310,10 +310,10 @@ class S3Store:
             self._call(key, method, **request, **condition)
         except AlreadyExists:
             return False
-        except RequestRefused:  # 501 or 400, depending on the maker
+        except RequestRefused:  # a server without conditional puts answers 501 or 400
             if not condition:
                 raise
-            self._call(key, method, **request)
+            self._call(key, method, **request)  # if this succeeds, the condition was the cause
             self._has_conditional_puts = False
         return True
 

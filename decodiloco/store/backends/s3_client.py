@@ -79,15 +79,20 @@ class S3Client:
         credentials: Credentials | None,
         limit_seconds: float,
     ) -> None:
+        """Creates a client for a bucket. Failed requests are retried for `limit_seconds`.
+
+        An endpoint with `?key=FILE` takes its credentials from that invitation file, with which a
+        run's host admits guests. The host may serve the store itself, through its gateway.
+        """
         self._bucket = bucket
         self._session_class = WatchedSession
-        self.hosted: Invitation | None = None  # if the server is an invitation's gateway
+        self.hosted: Invitation | None = None  # set if the server is such a gateway
         if endpoint is not None and "?key=" in endpoint:
             endpoint, credentials, self.hosted = _invited_access(endpoint)
         if self.hosted is not None:
             self._session_class = _trusting(self.hosted)
-        # In each direction. A gateway holds each part of each guest in memory, and counts on
-        # GUEST_CONNECTIONS_MAX in all.
+        # How many parts of blobs may move at once in each direction. A gateway holds every part in
+        # memory, so a guest must stay within GUEST_CONNECTIONS_MAX in all.
         self.parts_max = CONNECTIONS_MIN if self.hosted else host_connections()
         self._endpoint, self._addressing = parse_endpoint(endpoint, bucket)
         self._credentials = credentials
@@ -99,7 +104,11 @@ class S3Client:
         self._files = self._connect(AioSession(_WITHOUT_AWS_SETTINGS if self.hosted else None))
 
     def call(self, where: str, method: str, **request: Any) -> Any:
-        """The response to a method of botocore's client."""
+        """Calls a method of botocore's client with retries, and returns the response.
+
+        `where` describes the blob in error messages. The body's hash, which the signature needs,
+        is computed here, in the caller's thread.
+        """
         request |= {"Bucket": self._bucket}
         body = request.get("Body", b"")
         sha256 = hashlib.sha256(body).hexdigest()
@@ -153,7 +162,11 @@ class S3Client:
     def _send[T](
         self, where: str, path: str, size_bytes: int, send: Callable[[S3FileSystem], Awaitable[T]]
     ) -> T:
-        """Runs `send` with retries, and ends any attempt in which no bytes move."""
+        """Runs the request `send` with retries, and ends any attempt in which no bytes move.
+
+        `where` describes the blob in error messages. While an attempt is silent, a small request
+        for the object at `path` probes whether the server still answers.
+        """
         moved_seconds = time.monotonic()
         with self.progress.track() as on_progress:
 
@@ -199,21 +212,22 @@ class S3Client:
             time.sleep(pause_seconds)
 
     def _reload_credentials(self, denied: S3FileSystem) -> bool:
-        """Whether there are newer credentials. botocore itself reads a key file only once.
+        """Reads the credentials again, and replaces the `denied` client if they have changed.
 
-        s3fs closes the replaced client when the last request has released it.
+        Returns whether it was replaced, also by another thread. botocore itself reads a key file
+        only once. s3fs closes the replaced client when the last request has released it.
         """
         with self._reload_lock:
             is_due = time.monotonic() - self._reloaded_seconds >= S3_CREDENTIALS_SECONDS
             if self._files is denied and is_due:
                 session = AioSession()
-                found = self._key_of(session)
-                if found is not None and found != self._key_of(denied.session):
+                found = self._credentials_of(session)
+                if found is not None and found != self._credentials_of(denied.session):
                     self._files = self._connect(session)
                 self._reloaded_seconds = time.monotonic()
             return self._files is not denied
 
-    def _key_of(self, session: AioSession) -> object | None:
+    def _credentials_of(self, session: AioSession) -> object | None:
         """The session's access key; None if it has none, as while its file is being written."""
 
         async def resolve() -> object | None:
@@ -228,13 +242,18 @@ class S3Client:
 
 
 def _invited_access(endpoint: str) -> tuple[str | None, Credentials, Invitation | None]:
-    """Endpoint, keys and gateway for `ENDPOINT?key=INVITATION`. An empty ENDPOINT is AWS."""
+    """Reads the S3 credentials from the invitation file that `ENDPOINT?key=FILE` names.
+
+    Returns the endpoint (None for AWS), the credentials, and the invitation itself if the store
+    is served by the inviting host instead of a bucket.
+    """
     server, _, path = endpoint.partition("?key=")
     invitation = read_invitation(unquote(path))
     if invitation is None:
         raise ConfigInvalid(f"store endpoint: there is no invitation at {unquote(path)}")
     credentials = Credentials(invitation.store_key, invitation.store_secret)
-    return server or None, credentials, invitation if invitation.has_hosted_store else None
+    hosted = invitation if invitation.has_hosted_store else None
+    return server or None, credentials, hosted
 
 
 def _trusting(invitation: Invitation) -> type[WatchedSession]:

@@ -88,6 +88,7 @@ _STATUSES = {
     501: ErrorKind.REFUSED,
     507: ErrorKind.FULL,
 }
+_CAUSES_MAX = 10  # how far a chain of causes is followed
 _KEYS = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
 _CLOCKS = "the clocks of this machine and the store differ{}; synchronize them (NTP)"
 _EXPIRED = "the session token has expired; renew it in the credentials file, or use a role"
@@ -134,7 +135,11 @@ def classify_error(error: BaseException) -> ErrorKind:
 def to_store_error(
     error: BaseException, kind: ErrorKind, where: str, hosted: Invitation | None = None
 ) -> Failure:
-    """The error to raise. `where` describes the blob and the store; `hosted` names a gateway."""
+    """Turns a failed S3 request into a store error whose text says what to do.
+
+    `where` describes the blob and the store. `hosted` is our invitation if the run's host serves
+    the store itself; advice about buckets and keys would then not apply.
+    """
     if hosted is not None and kind in (ErrorKind.DENIED, ErrorKind.FULL, ErrorKind.RETRY):
         return _host_error(error, kind, where, hosted)
     detail = " ".join(f"{type(error).__name__}: {error}".split())[:300]
@@ -167,26 +172,29 @@ def to_store_error(
 
 
 def _host_error(error: BaseException, kind: ErrorKind, where: str, hosted: Invitation) -> Failure:
-    """The error for a guest, who has no bucket or keys to check: the host names the cause."""
+    """The error for a failed request to a store that the run's host serves to invited guests.
+
+    A guest has no bucket or keys to check, so the text gives the host's answer, or why none came.
+    """
     answer = _response_of(error).get("Error", {})
     code = answer.get("Code", "")
     message = sanitize(str(answer.get("Message", "")))[:300]
-    if code == "OtherRun":
+    if code == "OtherRun":  # the host now serves a fork of our run
         return RunForked(hosted.describe_fork())
     if kind is ErrorKind.DENIED:
-        why = hosted.describe_foreign(False) if code == "401" else message
+        why = hosted.describe_foreign(is_untrusted=False) if code == "401" else message
         return StoreDenied(f"{where}: access is denied by the host: {why}")
-    if answer:  # without a body, the code is the status
+    if answer:  # for a response without a body, botocore gives the HTTP status as the code
         why = message if code.isalpha() else f"the host answers {code}"
         return StoreUnreachable(f"{where}: {why}")
     cause = error
-    # botocore keeps the cause of some errors in `kwargs`.
+    # Find the innermost cause. botocore keeps the cause of some errors in `kwargs`.
     while inner := cause.__cause__ or getattr(cause, "kwargs", {}).get("error"):
         cause = inner
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return StoreUnreachable(hosted.describe_foreign(True))
-    number = cause.errno if isinstance(cause, ConnectionError) else None
-    why = os.strerror(number) if number else (str(cause) or "no answer in time")
+        return StoreUnreachable(hosted.describe_foreign(is_untrusted=True))
+    error_number = cause.errno if isinstance(cause, ConnectionError) else None
+    why = os.strerror(error_number) if error_number else (str(cause) or "no answer in time")
     return StoreUnreachable(hosted.describe_silence(why))
 
 
@@ -220,7 +228,8 @@ def _denial_cause(response: Mapping[str, Any]) -> str:
         return _DENIAL_CAUSES[code]
     if re.search(r"virtual.host|path.style|third level domain", message):
         return "the store needs virtual-host addressing; use the endpoint https://{bucket}.host"
-    if "invalid signature" in message or "no such key" in message:  # Garage has one code for all
+    # The S3 server Garage has one code for all denials, so only its message tells them apart.
+    if "invalid signature" in message or "no such key" in message:
         return f"a wrong key or secret; check {_KEYS}"
     return (
         "the key lacks a right on this prefix, or s3:ListBucket; check its policy, "
@@ -240,7 +249,7 @@ def _response_of(error: BaseException) -> Mapping[str, Any]:
 def _causes(error: BaseException) -> Iterator[BaseException]:
     """The error, what caused it, and so on."""
     cause: BaseException | None = error
-    for _ in range(10):
+    for _ in range(_CAUSES_MAX):
         if cause is None:
             return
         yield cause
@@ -255,7 +264,9 @@ def _classify_response(error: ClientError) -> ErrorKind:
     if status in (400, 403) and re.search(r"quota ?(exceeded|is reached)", text):
         return ErrorKind.FULL
     if (code, error.operation_name) == ("ConditionalRequestConflict", "CompleteMultipartUpload"):
-        return ErrorKind.ALREADY_EXISTS  # or it takes a new upload; a plain PUT may be repeated
+        # Unlike a plain PUT, this request cannot be repeated. The caller checks whether the blob
+        # exists, and starts a new upload if not.
+        return ErrorKind.ALREADY_EXISTS
     known = _CODES.get(code) or _STATUSES.get(status)
     if known is not None:
         return known

@@ -53,11 +53,14 @@ class WatchedAttempt:
     ) -> T:
         """Awaits the request. Raises ConnectionError once it has been silent for too long.
 
-        `probe` tells whether the server answers at all; an answer ends the silence.
+        A request is silent while its connection moves no bytes. A proxy may still be passing on
+        what it has buffered, though. For as long as that is plausible, `probe` asks whether the
+        server answers at all, and an answer ends the silence.
         """
+        # Only the request's task inherits this variable, so only its connection is watched.
         token = _attempt.set(self)
         running = asyncio.ensure_future(request())
-        _attempt.reset(token)  # the probe's connection is not the request's
+        _attempt.reset(token)
         probing: asyncio.Future[bool] | None = None
         still_seconds = 0.0  # since bytes last moved
         silent_seconds = 0.0  # since bytes last moved or a probe was answered
@@ -77,8 +80,9 @@ class WatchedAttempt:
                     self.on_progress()
                 if silent_seconds >= self.silence_seconds_max:
                     raise ConnectionError(f"no byte has moved for {still_seconds:.0f} s")
-                is_due = PROBES_PER_SILENCE * silent_seconds >= self.silence_seconds_max
-                if is_due and probing is None and still_seconds < self._buffered_seconds():
+                is_probe_due = PROBES_PER_SILENCE * silent_seconds >= self.silence_seconds_max
+                may_be_buffered = still_seconds < self._buffered_seconds()
+                if is_probe_due and may_be_buffered and probing is None:
                     probing = asyncio.ensure_future(probe())
         finally:
             running.cancel()
@@ -111,9 +115,10 @@ class WatchedSession(AIOHTTPSession):  # type: ignore[misc]  # aiobotocore has n
     async def _get_session(self, *args: Any, **kwargs: Any) -> Any:
         """The aiohttp session, with its connector patched once to report each connection."""
         session = await super()._get_session(*args, **kwargs)
-        if "connect" not in vars(session.connector):
+        is_patched = "connect" in vars(session.connector)
+        if not is_patched:
             connect = session.connector.connect
-            if self.trusted is not None:
+            if self.trusted is not None:  # a TLS context with the certificate of an invitation
                 session.connector._ssl = self.trusted
 
             async def connect_and_watch(*args: Any, **kwargs: Any) -> Any:

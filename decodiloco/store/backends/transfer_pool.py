@@ -44,8 +44,9 @@ class TransferPool:
     def map[T](self, move: Callable[[int, int], T], starts: range) -> list[T]:
         """Calls `move(start, stop)` for each part of a range of bytes, and returns the results.
 
-        Parts are queued as connections come free, so that a patch does not wait behind a whole
-        version. After a failure no more are queued. No part is under way when this returns.
+        Parts are queued only as connections come free, so that another caller's small blob does
+        not wait behind all of a large one. After a failure no more are queued. No part is under
+        way when this returns.
         """
         futures: list[Future[T]] = []
         running: set[Future[T]] = set()
@@ -66,9 +67,12 @@ class TransferPool:
         self._threads.shutdown()
 
     def _move_in_turn[T](self, move: Callable[[int, int], T], start: int, stop: int) -> T:
-        """Moves one part once a connection is free, then adjusts the number of connections."""
+        """Moves one part once a connection is free, then adjusts the number of connections.
+
+        A part that moved fast allows one more connection, and a slow or failed one takes one away.
+        """
         with self._changed:
-            turn = self._parts_queued
+            turn = self._parts_queued  # parts start in the order in which they came
             self._parts_queued += 1
             self._changed.wait_for(lambda: turn < self._parts_ended + self.connections)
         due_seconds = self._clock() + (stop - start) / FAST_BYTES_PER_SECOND

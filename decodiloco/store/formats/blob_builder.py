@@ -43,7 +43,9 @@ class BlobBuilder:
         allocate: Allocate = allocate_buffer,
         has_checksum: bool = False,
     ) -> None:
-        self.checksums: list[int] | None = [] if has_checksum else None  # for the header, by tile
+        """Lays out a blob for tensors of these shapes, and allocates a buffer for all of it."""
+        # Writers append the checksum of each piece; the header stores their combined value.
+        self.checksums: list[int] | None = [] if has_checksum else None
         self._shapes = {name: shapes[name] for name in sorted(shapes)}
         self._codec = codec
         self._specs = [entry_spec(name, shape, codec) for name, shape in self._shapes.items()]
@@ -51,31 +53,35 @@ class BlobBuilder:
         self._entries = {entry.name: entry for entry in entries}
         nbytes = entries[-1].stop if entries else 0
         starts = range(0, nbytes, CHUNK_BYTES)
-        # A digest's value does not change the header's length.
+        # The header has a digest for each chunk. Zeros in their place give its final length.
         blank_header, _ = self._header((bytes(32),) * len(starts))
-        self._origin = len(blank_header)
-        self._buffer = allocate(self._origin + nbytes)
+        self._payload_start = len(blank_header)
+        self._buffer = allocate(self._payload_start + nbytes)
         self._chunks = [
-            _Chunk(self._origin + start, self._origin + min(start + CHUNK_BYTES, nbytes))
+            _Chunk(
+                self._payload_start + start, self._payload_start + min(start + CHUNK_BYTES, nbytes)
+            )
             for start in starts
         ]
 
     def tensor(self, name: str, is_rewritten: bool = False) -> TensorWriter:
-        """A float32 tensor, to write in place.
+        """A writer for one float32 tensor, which fills the tensor's place in the blob.
 
-        Tensors that are rewritten before they are final share one buffer in memory, if the blob is
-        in a file. Finalize each before the next one is begun.
+        `is_rewritten` says that the caller writes intermediate values first. If the blob is in a
+        file, those go to a draft buffer in memory, and only the final ones to the file. All tensors
+        share that buffer, so finalize each before the next one is begun.
         """
         assert self._codec == LOSSLESS
-        start = self._origin + self._entries[name].start
+        start = self._payload_start + self._entries[name].start
         elements = math.prod(self._shapes[name])
-        drafts = self._drafts if is_rewritten and not self._buffer.is_in_memory else None
+        needs_draft = is_rewritten and not self._buffer.is_in_memory
+        draft_buffer = self._draft_buffer if needs_draft else None
 
         def finalize(offset: int, piece: Bytes) -> None:
             self._finalize(start + offset, piece)
 
-        if drafts:
-            return TensorWriter(elements, drafts, 0, finalize)
+        if draft_buffer:
+            return TensorWriter(elements, draft_buffer, 0, finalize)
         return TensorWriter(elements, self._buffer, start, finalize)
 
     def codec_of(self, name: str) -> str:
@@ -95,9 +101,10 @@ class BlobBuilder:
         buffer = self._buffer
         assert manifest.bytes == buffer.nbytes, "the header's length does not depend on digests"
         if buffer.is_in_memory:
-            payload = buffer.view(self._origin, buffer.nbytes)
+            payload = buffer.view(self._payload_start, buffer.nbytes)
             return PreparedBlob((header, payload) if self._chunks else (header,), manifest)
         buffer.commit(0, np.frombuffer(header, np.uint8))
+        # A lazy part is a size and a function that gives the bytes, so the file is read on demand.
         parts: list[LazyPart] = [(len(header), lambda: header)]
         parts += [
             (chunk.stop - chunk.start, partial(buffer.view, chunk.start, chunk.stop))
@@ -106,11 +113,11 @@ class BlobBuilder:
         return PreparedBlob(LazyParts(parts, buffer), manifest)
 
     @cached_property
-    def _drafts(self) -> ByteBuffer | None:
+    def _draft_buffer(self) -> ByteBuffer | None:
         return allocate_in_memory(max(entry.stop - entry.start for entry in self._entries.values()))
 
     def _offset(self, name: str, element: int) -> int:
-        start = self._origin + self._entries[name].start
+        start = self._payload_start + self._entries[name].start
         return start + encoded_bytes(element, self.codec_of(name))
 
     def _header(self, digests: tuple[bytes, ...]) -> tuple[bytes, Manifest]:
@@ -122,7 +129,7 @@ class BlobBuilder:
         """Stores final bytes at offset `start`, and adds them to the digests of their chunks."""
         self._buffer.commit(start, piece)
         while piece.nbytes:
-            chunk = self._chunks[(start - self._origin) // CHUNK_BYTES]
+            chunk = self._chunks[(start - self._payload_start) // CHUNK_BYTES]
             inside = piece[: chunk.stop - start]
             piece = piece[chunk.stop - start :]
             chunk.add(start, inside.data, self._buffer)
@@ -138,22 +145,26 @@ class _Chunk:
         self._hasher = blake3()
         self._hashed_to = start
         self._missing_bytes = stop - start
-        self._early: dict[int, int] = {}  # start and stop of pieces that came before their turn
+        self._waiting_pieces: dict[int, int] = {}  # start to stop, of pieces not yet hashed
         self._lock = Lock()
 
     def add(self, start: int, piece: memoryview, buffer: ByteBuffer) -> None:
-        """Hashes the piece if it is the next one, and then reads those after it from `buffer`."""
+        """Adds a piece to the chunk's hash, which must take the bytes in order.
+
+        A piece that comes before its turn is only noted. The thread that fills the gap before it
+        reads it back from `buffer` and hashes it.
+        """
         with self._lock:
             self._missing_bytes -= piece.nbytes
             assert self._missing_bytes >= 0, "finalized twice"
             if start != self._hashed_to:
-                self._early[start] = start + piece.nbytes
+                self._waiting_pieces[start] = start + piece.nbytes
                 return
         while True:
             self._hasher.update(piece)
             with self._lock:
                 start = self._hashed_to = start + piece.nbytes
-                if (stop := self._early.pop(start, None)) is None:
+                if (stop := self._waiting_pieces.pop(start, None)) is None:
                     return
             piece = buffer.view(start, stop)
 

@@ -23,13 +23,17 @@ _codec_kernels: ModuleType | None = None
 
 
 def codec_kernels_for(elements: int) -> ModuleType | None:
-    """`rotated_kernels` if it is loaded. Otherwise None, and enough work starts the loading."""
+    """The module of compiled codec loops, or None if the caller must use numpy for now.
+
+    Loading them is slow. So this counts the elements that numpy has handled, and starts the loading
+    in the background once they have cost about as much time.
+    """
     global _numpy_elements
     if _codec_kernels is not None:
         return _codec_kernels
-    _numpy_elements += max(elements, CALL_ELEMENTS)
+    _numpy_elements += max(elements, CALL_ELEMENTS)  # a small call costs as much as these
     is_worth_loading = _numpy_elements >= NUMPY_ELEMENTS_MAX
-    if "decodiloco.merge.compiled" in sys.modules:  # most of the time is numba's import
+    if "decodiloco.merge.compiled" in sys.modules:  # numba is imported, so loading is cheap
         is_large = elements >= LARGE_ELEMENTS_MIN
         is_worth_loading = is_large or _numpy_elements >= WITH_NUMBA_ELEMENTS_MAX
     if is_worth_loading:

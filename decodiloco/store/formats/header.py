@@ -86,7 +86,10 @@ def lay_out(specs: Sequence[tuple[str, str, tuple[int, ...]]]) -> tuple[TensorEn
 
 
 def render_header(header: BlobHeader) -> bytes:
-    """The start of a blob: an 8-byte length, then the JSON."""
+    """Encodes a header in the safetensors format: an 8-byte length, then padded JSON.
+
+    Our own fields, which `BlobHeader` describes, are one JSON string in the format's metadata.
+    """
     metadata: dict[str, Any] = {
         "chunks": [chunk.hex() for chunk in header.chunks],
         "format": FORMAT,
@@ -115,11 +118,12 @@ def parse_header(payload: bytes, key: str) -> BlobHeader:
     """Parse the header of blob `key`. Any invalid input raises BlobCorrupt."""
     try:
         is_small = len(payload) <= CACHED_HEADER_BYTES_MAX
-        header, canonical = (_parse_canonical_cached if is_small else _parse_canonical)(payload)
+        parse = _parse_canonical_cached if is_small else _parse_canonical
+        header, is_canonical = parse(payload)
     except _PARSE_ERRORS as error:
         detail = f"{type(error).__name__}: {error}"[:120]
         raise BlobCorrupt(f"blob {key}: its header is none of ours: {detail}") from None
-    if not canonical:
+    if not is_canonical:
         raise BlobCorrupt(f"blob {key}: its header is not in canonical form")
     return header
 
@@ -135,22 +139,26 @@ _parse_canonical_cached = lru_cache(CACHED_HEADERS_MAX)(_parse_canonical)
 
 
 def _header_from_json(table: Any) -> BlobHeader:
-    """Build a header from parsed JSON. The caller's round trip catches what is not checked here."""
+    """Builds a header from parsed safetensors JSON. Raises ValueError if its lists do not fit.
+
+    The caller encodes the result again and compares the bytes, which catches any other flaw.
+    """
     metadata: Any = _METADATA.decode(table.pop("__metadata__")[METADATA_KEY])
     if len(table) > TENSORS_MAX or metadata["format"] != FORMAT:
         raise ValueError("too many tensors, or another format")
     specs = []
     for name, entry in table.items():
         specs.append((name, str(entry["dtype"]), _checked_shape(name, entry["shape"])))
+    names = list(table)
     squares = metadata["squares"]
     shapes = metadata.get("shapes")
     header = BlobHeader(
-        lay_out(specs),
-        tuple(bytes.fromhex(chunk) for chunk in metadata["chunks"]),
-        None if squares is None else tuple(float.fromhex(value) for value in squares),
-        None if shapes is None else tuple(map(_checked_shape, table, shapes, strict=False)),
-        tuple(metadata.get("active", ())),
-        int(metadata["checksum"], 16) if "checksum" in metadata else None,
+        entries=lay_out(specs),
+        chunks=tuple(bytes.fromhex(chunk) for chunk in metadata["chunks"]),
+        squares=None if squares is None else tuple(float.fromhex(value) for value in squares),
+        shapes=None if shapes is None else tuple(map(_checked_shape, names, shapes, strict=False)),
+        active=tuple(metadata.get("active", ())),
+        checksum=int(metadata["checksum"], 16) if "checksum" in metadata else None,
     )
     chunk_count = -(-header.payload_bytes // CHUNK_BYTES)  # rounded up
     if len(header.chunks) != chunk_count:

@@ -55,7 +55,10 @@ class BlockQuantizer:
         return full * self.block_bytes + tail
 
     def encode(self, flat: Floats) -> Bytes:
-        """s = bf16(max|x| / code_max), q = clip(rint(x / s), ±code_max); ties round to even."""
+        """Quantizes the values x block by block, each to a scale s and integer codes q.
+
+        s = bf16(max|x| / code_max) and q = clip(rint(x / s), ±code_max); ties round to even.
+        """
         out = np.empty(self.encoded_bytes(len(flat)), np.uint8)
         for start in range(0, len(flat), BATCH_ELEMENTS):
             part = flat[start : start + BATCH_ELEMENTS]
@@ -65,7 +68,10 @@ class BlockQuantizer:
         return out
 
     def decode(self, payload: Bytes, elements: int) -> Floats:
-        """x = q s, exactly. Raises ValueError for a wrong length or an invalid block."""
+        """Decodes quantized blocks: each value is exactly its code times its block's scale.
+
+        Raises ValueError for a wrong length or an invalid block.
+        """
         if len(payload) != self.encoded_bytes(elements):
             raise ValueError(f"{len(payload)} bytes for {elements} elements")
         out = np.empty(elements, np.float32)
@@ -77,7 +83,11 @@ class BlockQuantizer:
         return out
 
     def _encode_blocks(self, flat: Floats) -> Bytes:
-        """One row of bytes for each block: its scale, then its codes. See `encode`."""
+        """Quantizes the values, and returns a row of bytes for each block: scale, then codes.
+
+        The scale maps a block's largest magnitude to `code_max`. A scale that is too large becomes
+        NaN and one that is too small becomes 0; the codes of such blocks are zeros.
+        """
         rows = pad_to_blocks(flat, self.elements)
         peaks = np.maximum(rows.max(axis=1, initial=-np.inf), -rows.min(axis=1, initial=np.inf))
         # In a block of zeros the maximum may be -0.0, whose bits would count as too large below.
@@ -92,7 +102,7 @@ class BlockQuantizer:
             quotients = rows / np.where(usable, scales[:, None], np.float32(1))
         rounded = np.where(usable, np.clip(np.rint(quotients), -self.code_max, self.code_max), 0)
         codes = rounded.astype(np.int8).view(np.uint8)
-        if self.bits == 4:
+        if self.bits == 4:  # two codes share a byte, the first in its low half
             codes = np.bitwise_or(codes[:, ::2] & _LOWER, codes[:, 1::2] << _SHIFT)
         return np.concatenate([scale_bits.view(np.uint8).reshape(-1, SCALE_BYTES), codes], axis=1)
 

@@ -72,9 +72,11 @@ class RotatedQuantizer:
         return -(-elements // BLOCK) * self.block_bytes
 
     def encode(self, flat: Floats) -> Bytes:
-        """The blocks of these elements; see `encode_blocks`."""
-        table = np.empty((-(-len(flat) // BLOCK), self.block_bytes), np.uint8)
+        """Quantizes the values in blocks: with the compiled loops if loaded, else with numpy."""
+        block_count = -(-len(flat) // BLOCK)  # rounded up
+        table = np.empty((block_count, self.block_bytes), np.uint8)
         kernels = codec_loading.codec_kernels_for(len(flat))
+        # The compiled loops take all full blocks at once, so that only the last one is padded.
         batch = BATCH_BLOCKS if kernels is None else max(1, len(flat) // BLOCK)
         for first in range(0, len(table), batch):
             rows = pad_to_blocks(flat[first * BLOCK : (first + batch) * BLOCK], BLOCK)
@@ -92,7 +94,7 @@ class RotatedQuantizer:
         table = payload.reshape(-1, self.block_bytes)
         rows = _aligned_rows(len(table))
         kernels = codec_loading.codec_kernels_for(elements)
-        # The kernel only reports that a scale is invalid; the definition names it.
+        # The compiled loop only reports an invalid scale; the numpy code raises the error for it.
         if kernels is None or not kernels.decode_blocks(table, self.bits, rows):
             for first in range(0, len(table), BATCH_BLOCKS):
                 batch = slice(first, first + BATCH_BLOCKS)
@@ -100,42 +102,48 @@ class RotatedQuantizer:
         return rows.reshape(-1)[:elements]
 
     def encode_blocks(self, rows: Floats, table: Bytes) -> None:
-        """Writes the block of each row x to `table`.
+        """Quantizes each row x of 256 values to a row of `table`: a bf16 scale s, then the codes.
 
-        v = rint(2^k x), g = NORM / |v| and w = H D rint(g v), whose root mean square is NORM. Each
-        w takes its nearest level l, and s = stretch (w . l) / (l . l) / (256 2^k g).
+        With the Hadamard matrix H and the fixed signs D: v = rint(2^k x), g = NORM / |v| and
+        w = H D rint(g v), whose root mean square is NORM. Each w takes its nearest level l, and
+        s = stretch (w . l) / (l . l) / (256 2^k g).
         """
+        # Round to integers v. The float32 exponent of a row's largest magnitude determines k.
         exponents = (rows.view(np.int32) & 0x7FFFFFFF).max(axis=1) >> 23
         is_coded = (exponents >= EXPONENT_MIN) & (exponents <= EXPONENT_MAX)
         factors = np.ldexp(1.0, np.where(is_coded, PEAK_BITS + 127 - exponents, 0))
         scaled = np.where(is_coded[:, None], rows, 0) * factors.astype(np.float32)[:, None]
         whole = np.rint(scaled)
+        # Scale to the length NORM, and rotate: the elements of w are nearly Gaussian.
         squares = np.square(whole.astype(np.int32)).sum(axis=1, dtype=np.int32)
         gains = (NORM / np.sqrt(np.maximum(squares, 1))).astype(np.float32)
         integers = np.rint(whole * gains[:, None]).astype(np.int16) * SIGNS
         rotated = _hadamard(integers.T.copy())  # a block is a column from here on
+        # The index of the nearest level is the number of midpoints below the magnitude.
         magnitudes = np.abs(rotated)
         indices = np.zeros(rotated.shape, np.uint8)
         for border in self.borders:
             indices += magnitudes > border
         levels = np.array(self.levels, np.int32).take(indices)
+        # The scale is the least-squares fit of the levels to w, with the factors above undone.
         along = (magnitudes * levels).sum(axis=0, dtype=np.int32)
         fit = along / (levels * levels).sum(axis=0, dtype=np.int32)
         scale_bits = to_bf16((self.stretch * fit / (BLOCK * factors * gains)).astype(np.float32))
         scale_bits[exponents > EXPONENT_MAX] = BF16_NAN
+        # A code is a sign bit above the index. Several codes are shifted into each byte.
         codes = indices | (rotated < 0) * np.uint8(len(self.levels))
         planes = codes.reshape(8 // self.bits, -1, len(rows)) << self._shifts()
         table[:, :SCALE_BYTES] = scale_bits.view(np.uint8).reshape(-1, SCALE_BYTES)
         table[:, SCALE_BYTES:] = np.bitwise_or.reduce(planes).T
 
     def decode_blocks(self, table: Bytes, rows: Floats) -> None:
-        """Writes the elements of each block to `rows`. Zeros are positive."""
+        """Decodes each row of `table` into `rows`: looks up the levels, rotates back and scales."""
         scales = read_scales(table, SCALE_MAX)
         codes = (table[:, SCALE_BYTES:].T.copy() >> self._shifts()) & (2**self.bits - 1)
         levels = np.array([*self.levels, *(-level for level in self.levels)], np.int16)
         integers = _hadamard(levels.take(codes).reshape(BLOCK, -1)) * SIGNS[:, None]
         np.multiply(integers.T, scales, out=rows)
-        rows += np.float32(0)
+        rows += np.float32(0)  # turns -0.0 into 0.0
 
     def _shifts(self) -> Bytes:
         return np.arange(0, 8, self.bits, dtype=np.uint8)[:, None, None]
@@ -149,7 +157,11 @@ def _aligned_rows(count: int) -> Floats:
 
 
 def _hadamard(columns: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """H times each column, where H[i, j] = (-1)^popcount(i & j). Overwrites its argument."""
+    """The fast Walsh-Hadamard transform of each column. It overwrites its argument.
+
+    This is the product with H[i, j] = (-1)^popcount(i & j). Each stage splits the rows into groups,
+    and replaces the two halves of each group by their sum and their difference.
+    """
     other = np.empty_like(columns)
     for stage in range(BLOCK.bit_length() - 1):
         pairs = columns.reshape(2**stage, 2, -1)

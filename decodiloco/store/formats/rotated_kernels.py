@@ -79,7 +79,7 @@ class _BlockBuilder:
         return self.pick(single, [0] * _PIECE_LANES)
 
     def dot(self, pairs):
-        """The sum of the products of pairs of pieces, which fits into int32, as float64."""
+        """Emits a dot product over pairs of int16 vectors, as float64. It must fit into int32."""
         build = self.builder
         wide = _lanes(_INT32, _PIECE_LANES)
         even = range(0, _PIECE_LANES, 2)
@@ -94,7 +94,11 @@ class _BlockBuilder:
         return build.sitofp(total, _DOUBLE)
 
     def hadamard(self, pieces):
-        """Yields the pieces of H x. It finishes one half before the other, to stay in registers."""
+        """Emits the Walsh-Hadamard transform of a block, which is given and yielded as vectors.
+
+        It recurses into the sums and the differences of the two halves, and finishes one before the
+        other, so that the values stay in registers.
+        """
         build = self.builder
         if len(pieces) > 1:
             pairs = list(zip(pieces, pieces[len(pieces) // 2 :], strict=False))
@@ -103,15 +107,17 @@ class _BlockBuilder:
             yield from self.hadamard(sums)
             yield from self.hadamard(differences)
             return
+        # Within one vector, a stage pairs the lanes whose numbers differ in the bit `stage`. The
+        # lower lane of a pair gets the sum, and the upper one the difference.
         (piece,) = pieces
         for stage in range(_PIECE_LANES.bit_length() - 1):
-            partners = self.pick(piece, [lane ^ 1 << stage for lane in range(_PIECE_LANES)])
+            partners = self.pick(piece, [lane ^ (1 << stage) for lane in range(_PIECE_LANES)])
             signs = _constant(_INT16, [(-1) ** (lane >> stage & 1) for lane in range(_PIECE_LANES)])
             piece = build.add(partners, build.mul(piece, signs))
         yield piece
 
     def levels_of(self, codes):
-        """The signed levels of a piece of codes, as int16."""
+        """Emits a table look-up from a vector of codes to the int16 values that they stand for."""
         build = self.builder
         levels = self.quantizer.levels
         signed = [*levels, *(-level for level in levels)]
@@ -124,19 +130,27 @@ class _BlockBuilder:
         return build.sext(found, _SHORTS)
 
     def codes_of(self, rotated):
-        """The codes of the levels that are nearest to a piece."""
+        """Emits the quantization of an int16 vector: each lane gets the code of its nearest level.
+
+        A code is the number of midpoints between levels that the magnitude exceeds, plus the number
+        of levels if the value is negative.
+        """
         build = self.builder
         is_negative = build.icmp_signed("<", rotated, _SHORTS(0))
         magnitudes = build.select(is_negative, build.neg(rotated), rotated)
         codes = build.select(is_negative, _SHORTS(len(self.quantizer.levels)), _SHORTS(0))
         for border in self.quantizer.borders:
-            # -1 above the border. Given a comparison, LLVM would narrow each result to bytes.
+            # The shifted sign bit is -1 above the border and 0 otherwise. With a comparison in its
+            # place, LLVM would narrow each result to bytes.
             above = build.ashr(build.sub(_SHORTS(border), magnitudes), _SHORTS(15))
             codes = build.sub(codes, above)
         return build.trunc(codes, _BYTES)
 
     def load_levels(self, source):
-        """The pieces of signed levels for a block's codes."""
+        """Emits code that unpacks the block at address `source` into vectors of its levels.
+
+        Of n bytes, byte j holds the codes j, j + n, ... from its low bits up; `plane` counts these.
+        """
         build = self.builder
         bits = self.quantizer.bits
         pieces = []
@@ -148,7 +162,10 @@ class _BlockBuilder:
         return pieces
 
     def store_codes(self, pieces, target):
-        """Packs the pieces of codes into bytes, in the layout that `rotated` describes."""
+        """Emits code that packs a block's vectors of codes into the bytes at address `target`.
+
+        Of n bytes, byte j holds the codes j, j + n, ... from its low bits up; `plane` counts these.
+        """
         build = self.builder
         packed = dict.fromkeys(range(0, self.code_bytes, _PIECE_LANES), _BYTES(0))
         for first, codes in zip(_PIECE_STARTS, pieces, strict=True):
@@ -167,16 +184,23 @@ class _BlockBuilder:
         return self.call(f"rint.v{_PIECE_LANES}f32", _FLOATS, product)
 
     def encode(self, source, target, factor):
-        """Stores the codes of a block and returns its scale, as `encode_blocks` of `rotated`."""
+        """Emits code that quantizes the floats at `source` to codes at `target`; gives the scale.
+
+        The steps are those of `RotatedQuantizer.encode_blocks`. `factor` is the power of two by
+        which the values are multiplied before they are rounded to integers.
+        """
         build = self.builder
         values = (self.load(self.offset(source, 4 * first), _FLOATS) for first in _PIECE_STARTS)
         whole = [self.rounded_product(piece, factor) for piece in values]
+        # Scale the block to the length NORM, flip the fixed signs, rotate and quantize.
         integers = (build.fptosi(piece, _SHORTS) for piece in whole)
         norm = self.call("sqrt.f64", _DOUBLE, self.dot((piece, piece) for piece in integers))
         gain = build.fptrunc(build.fdiv(_DOUBLE(NORM), norm), _FLOAT)
         normed = (build.fptosi(self.rounded_product(piece, gain), _SHORTS) for piece in whole)
-        rotated = list(self.hadamard(list(map(self.flip, normed, _PIECE_STARTS, strict=True))))
+        flipped = list(map(self.flip, normed, _PIECE_STARTS, strict=True))
+        rotated = list(self.hadamard(flipped))
         self.store_codes(map(self.codes_of, rotated), target)
+        # The scale is the least-squares fit of the levels, with the factors above undone.
         levels = self.load_levels(target)
         along = self.dot(zip(rotated, levels, strict=True))
         fit = build.fdiv(along, self.dot((piece, piece) for piece in levels))
@@ -185,7 +209,11 @@ class _BlockBuilder:
         return build.fdiv(stretched, build.fmul(_DOUBLE(BLOCK), exact_factor))
 
     def decode(self, source, target, scale):
-        """Stores the values s D H l of a block. The result only fits the signature of `encode`."""
+        """Emits code that decodes the codes at address `source` to floats at `target`.
+
+        It rotates the levels back, flips the fixed signs and scales; adding 0.0 turns -0.0 into
+        0.0. The result is a dummy, so that this has the same signature as `encode`.
+        """
         build = self.builder
         levels = self.load_levels(source)
         for first, piece in zip(_PIECE_STARTS, self.hadamard(levels), strict=True):
@@ -196,7 +224,10 @@ class _BlockBuilder:
 
 
 def _block_intrinsic(emit, quantizer):
-    """A function of the source's address, the target's address and a float32."""
+    """Wraps `_BlockBuilder.encode` or `decode` as a numba intrinsic, for compiled code to call.
+
+    The intrinsic takes the source's address, the target's address, and a factor or scale.
+    """
 
     @intrinsic
     def on_block(_context, _source, _target, _number):
@@ -216,7 +247,10 @@ _decode_q2 = _block_intrinsic(_BlockBuilder.decode, Q2)
 
 @intrinsic
 def _peak_exponent(_context, _source):
-    """The biased exponent of the largest magnitude in the block at an address."""
+    """A numba intrinsic: the biased exponent of the largest float32 in the block at an address.
+
+    Without their sign bits, floats compare as integers do. The exponent is above the low 23 bits.
+    """
 
     def generate(_context, builder, _signature, arguments):
         block = _BlockBuilder(builder, Q4)
@@ -230,10 +264,11 @@ def _peak_exponent(_context, _source):
 
 @intrinsic
 def _subtract(_context, _base, _live, _target, _growth, _rounding):
-    """Stores base - live of one block at `target`, and records how the magnitudes have changed.
+    """A numba intrinsic that stores base - live of one block, and tracks how magnitudes changed.
 
-    `growth` has three vectors of 16 lanes: how many elements grew, the largest gain and the largest
-    loss. A change is |live| - rounding |base|.
+    `base` and `live` are the addresses of the weights before and after training. An element's
+    change is |live| - rounding |base|, where `rounding` is just above 1. At `growth` are three
+    running vectors: how many elements grew, the largest gain and the largest loss.
     """
 
     def generate(_context, build, _signature, arguments):
@@ -263,15 +298,22 @@ def _subtract(_context, _base, _live, _target, _growth, _rounding):
 
 
 def _in_place(emit):
-    """A function that combines the block at one address with that at another, and the signs."""
+    """Makes a numba intrinsic that updates a block of floats in place, from a second block.
+
+    It takes the two addresses. `emit(builder, target, source, signs)` emits the new values, where
+    `signs` are the codec's fixed factors of ±1.
+    """
 
     @intrinsic
     def on_blocks(_context, _target, _source):
         def generate(_context, build, _signature, arguments):
             block = _BlockBuilder(build, Q4)
             floats = _lanes(_FLOAT)
-            values = (block.load(address, floats) for address in arguments)
-            block.store(emit(build, *values, floats(SIGNS.astype(float).tolist())), arguments[0])
+            target_at, source_at = arguments
+            target = block.load(target_at, floats)
+            source = block.load(source_at, floats)
+            signs = floats(SIGNS.astype(float).tolist())
+            block.store(emit(build, target, source, signs), target_at)
 
         return types.void(types.intp, types.intp), generate
 
@@ -292,18 +334,20 @@ def _table(item, is_input=False):
 
 @njit(inline="always")
 def _encode_block(source, bits, table, block):
-    """Encodes the values at address `source` into row `block` of `table`."""
+    """Quantizes the floats at address `source` into row `block` of `table`: bf16 scale, codes."""
     target = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
     exponent = _peak_exponent(source)
     if EXPONENT_MIN <= exponent <= EXPONENT_MAX:
+        # The power of two that brings the largest magnitude to 2^PEAK_BITS, built from its bits.
+        # The bias of 127 is added twice: for `exponent`, and for the factor's own exponent.
         factor = np.uint32((PEAK_BITS + 2 * 127 - exponent) << 23).view(np.float32)
         if bits == 4:
             scale = _encode_q4(source, target, factor)
         else:
             scale = _encode_q2(source, target, factor)
         wide = int(np.float32(scale).view(np.uint32))
-        scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16  # as `to_bf16` rounds
-    else:
+        scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16  # to bf16, ties to even
+    else:  # tiny values decode to zeros; huge or non-finite ones to NaN
         for column in range(table.shape[1]):
             table[block, column] = 0
         scale_bits = BF16_NAN if exponent > EXPONENT_MAX else 0
@@ -315,6 +359,7 @@ def _encode_block(source, bits, table, block):
 def _decode_block(table, block, bits, target):
     """Decodes row `block` of `table` to address `target`. Returns whether its scale is valid."""
     source = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
+    # A row begins with its scale in bf16, which is the upper half of a float32.
     scale_bits = np.int64(table[block, 0]) | np.int64(table[block, 1]) << 8
     scale = np.uint32(scale_bits << 16).view(np.float32)
     if bits == 4:
@@ -350,18 +395,19 @@ _OUTPUTS = _table(types.uint8), _SUMMED, _table(types.uint8), _table(types.float
 
 @compile_cached([types.void(*_INPUTS, *_OUTPUTS)])
 def _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level):
-    """Encodes base - live + residuals into `table`, and what that loses into `lost`, as q4.
+    """Quantizes base - live + residuals into `table`, and the quantization error into `lost`.
 
+    The residuals are earlier errors. Errors are stored with 4 bits and with fixed signs flipped.
     `squares` gets the sum of squares of each group of `_SUMMED_BLOCKS` decoded blocks. `scratch`
     has rows for the values of one group, as many for the decoded values, and one for the growth.
     """
     count = _SUMMED_BLOCKS
-    size = 4 * BLOCK
+    size = 4 * BLOCK  # bytes of a block of float32
     values_at = np.intp(scratch.ctypes.data)
     sent_at = values_at + count * size
     growth_at = values_at + 2 * count * size
     for first in range(0, len(base), count):
-        for row in range(count):
+        for row in range(count):  # subtract, and add this block of each residual
             offset = (first + row) * size
             base_at = np.intp(base.ctypes.data) + offset
             live_at = np.intp(live.ctypes.data) + offset
@@ -371,12 +417,14 @@ def _code_differences(base, live, residuals, bits, rounding, table, squares, los
                 _add_flipped(values_at + row * size, sent_at)
         for row in range(count):
             _encode_block(values_at + row * size, bits, table, first + row)
-        for row in range(count):
+        for row in range(count):  # replace the values by their quantization errors
             _decode_block(table, first + row, bits, sent_at + row * size)
             _flip_error(values_at + row * size, sent_at + row * size)
         for row in range(count if len(lost) else 0):
             _encode_block(values_at + row * size, 4, lost, first + row)
-        for row in range(count // 2):  # the halving tree of `exact.SquareSum`
+        # Sum the squares in `level` by adding its upper half to its lower half again and again.
+        # This is the order of `exact.SquareSum`, so the bits are the same.
+        for row in range(count // 2):
             lower = scratch[count + row]
             upper = scratch[count + count // 2 + row]
             sums = level[row * BLOCK :]
@@ -392,29 +440,36 @@ def _code_differences(base, live, residuals, bits, rounding, table, squares, los
 
 
 def code_differences(base, live, residuals, bits, rounding, table, squares, lost):
-    """A learner's pass over whole blocks of `squares`; see `learner.tensors.delta`.
+    """Quantizes a learner's delta, base - live + residuals, into `table` in one pass.
 
-    `residuals` has any number of valid tables, one after another, and `lost` may have no rows.
-    Returns the elements' growth.
+    `residuals` has any number of encoded earlier quantization errors, one after another. The new
+    error goes to `lost`, unless that has no rows. `squares` gets the decoded delta's sum of squares
+    for each BLOCK_ELEMENTS. Returns how many magnitudes grew from `base` to `live` by more than the
+    factor `rounding`, the largest gain and the largest loss; see `learner.tensors.delta`.
     """
     scratch = np.empty((2 * _SUMMED_BLOCKS + 1, BLOCK), np.float32)
-    scratch[-1] = 0
-    level = np.empty(BLOCK_ELEMENTS // 2)
+    scratch[-1] = 0  # the last row collects the three results, each as a vector of lanes
+    level = np.empty(BLOCK_ELEMENTS // 2)  # scratch space for summing the squares
     _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level)
     grown, gain, loss = scratch[-1].reshape(-1, _PIECE_LANES)[:3]
     return int(grown.view(np.int32).sum()), float(gain.max()), float(loss.max())
 
 
 def _check_against_definition(quantizer):
-    """Guards the run's bits against a compiler that errs on this CPU."""
+    """Raises ArithmeticError unless the compiled loops give the same bits as numpy on a sample.
+
+    This guards against a compiler that errs on this CPU.
+    """
     rows = np.sin(np.arange(8 * BLOCK, dtype=np.float32) ** 2).reshape(-1, BLOCK)
-    tables = np.empty((2, len(rows), quantizer.block_bytes), np.uint8)
-    decoded = np.empty((2, *rows.shape), np.float32)
-    quantizer.encode_blocks(rows, tables[0])
-    quantizer.decode_blocks(tables[0], decoded[0])
-    encode_blocks(rows, quantizer.bits, tables[1])
-    decode_blocks(tables[0], quantizer.bits, decoded[1])
-    if any(defined.tobytes() != compiled.tobytes() for defined, compiled in (tables, decoded)):
+    numpy_table = np.empty((len(rows), quantizer.block_bytes), np.uint8)
+    numpy_values = np.empty_like(rows)
+    quantizer.encode_blocks(rows, numpy_table)
+    quantizer.decode_blocks(numpy_table, numpy_values)
+    table = np.empty_like(numpy_table)
+    values = np.empty_like(rows)
+    encode_blocks(rows, quantizer.bits, table)
+    decode_blocks(numpy_table, quantizer.bits, values)
+    if table.tobytes() != numpy_table.tobytes() or values.tobytes() != numpy_values.tobytes():
         raise ArithmeticError(f"the loops of q{quantizer.bits} differ from their definition")
 
 

@@ -115,7 +115,11 @@ def build_header(
     active: Sequence[int] = (),
     checksum: int | None = None,
 ) -> tuple[bytes, Manifest]:
-    """Header and manifest for (name, dtype, shape) in payload order and the chunks' digests."""
+    """Encodes a blob's header, and returns it with the manifest that identifies the blob.
+
+    `specs` are the tensors' name, dtype and shape in payload order, `chunks` the digests of the
+    payload's chunks, and `sums` the tensors' sums of squares. `BlobHeader` describes the rest.
+    """
     squares = None if sums is None else tuple(sums)
     header = BlobHeader(lay_out(specs), chunks, squares, shapes, tuple(active), checksum)
     start = render_header(header)
@@ -130,8 +134,9 @@ def open_tensors(
 ) -> TensorBlob:
     """Read and check a blob's header; the payload is read on demand.
 
-    With `will_read_all`, a blob of up to 8 MiB takes one request, and no byte is fetched twice.
-    Otherwise a larger blob's first 64 KiB are, which costs less than copying its first chunk.
+    The first request brings some of the payload too. With `will_read_all` it takes all of a blob
+    of up to 8 MiB, and no byte is fetched twice. Otherwise a larger blob's first 64 KiB are fetched
+    again when needed, which costs less than joining them to the rest of the first chunk.
 
     Raises BlobMissing, or BlobCorrupt when it is not the blob that the manifest names.
     """
@@ -152,7 +157,8 @@ def open_tensors(
     has_known_dtypes = all(entry.dtype in known for entry in header.entries)
     if not has_known_dtypes or not _has_matching_shapes(header, manifest):
         raise BlobCorrupt(f"blob {key}: its tensors are not coded in {manifest.codec}")
-    return TensorBlob(store, key, manifest, header, rest if is_small or will_read_all else b"")
+    prefetched = rest if is_small or will_read_all else b""
+    return TensorBlob(store, key, manifest, header, prefetched)
 
 
 def _read_header(
@@ -204,8 +210,10 @@ class TensorBlob:
         self._store = store
         self._manifest = manifest
         self.header = header
-        self._head = head  # the start of the payload, as it came with the header; not verified
-        self._chunk_source = source  # not `self.read_chunk`: a cycle would keep its bytes alive
+        self._prefetched = head  # the start of the payload, read with the header; not verified
+        # Loads chunks in place of `read_chunk`. That method is not stored as the default, since
+        # the reference cycle would keep the cached chunk alive.
+        self._chunk_source = source
         self._payload_start = manifest.bytes - header.payload_bytes
         self._entries = {entry.name: index for index, entry in enumerate(header.entries)}
         self._lock = threading.Lock()
@@ -321,7 +329,9 @@ class TensorBlob:
 
     def with_chunk_source(self, source: Callable[[int], memoryview]) -> TensorBlob:
         """A new reader of this blob that gets its verified chunks from `source(index)`."""
-        return TensorBlob(self._store, self.key, self._manifest, self.header, self._head, source)
+        return TensorBlob(
+            self._store, self.key, self._manifest, self.header, self._prefetched, source
+        )
 
     def read_chunk(self, index: int, store: RangeReader | None = None) -> memoryview:
         """Read and verify one chunk without caching it, from `store` if given.
@@ -333,9 +343,11 @@ class TensorBlob:
         start = index * CHUNK_BYTES
         stop = min(start + CHUNK_BYTES, self.header.payload_bytes)
         for bypass_cache in (False, True):
-            data = b"" if index else self._head
-            if data and bypass_cache:  # a cache replaces only the very range that it has served
-                again = reader.read(self.key, 0, self._payload_start + len(data), True)
+            # The start of chunk 0 may have been read together with the header.
+            data = b"" if index else self._prefetched
+            if data and bypass_cache:
+                # Repeat that first read exactly: a cache replaces only a range that it has served.
+                again = reader.read(self.key, 0, self._payload_start + len(data), bypass_cache)
                 data = memoryview(again)[self._payload_start :]
             first = self._payload_start + start + len(data)
             last = self._payload_start + stop
@@ -364,7 +376,11 @@ def blob_of_encoded(
     sums: Sequence[float] | None,
     active: Sequence[int] = (),
 ) -> PreparedBlob:
-    """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
+    """Assembles a blob from tensors that are already encoded, each as a name and its parts.
+
+    The header gets each tensor's sum of squares (`sums`), its number of elements that had a
+    gradient (`active`) and, in a quantized blob, its decoded shape.
+    """
     payload = [part for _, parts in encoded for part in parts]
     shapes = tuple(shape_of[name] for name, _ in encoded)
     if sum(active) == sum(map(math.prod, shapes)):

@@ -84,7 +84,10 @@ class ModelFiles:
 
 
 def store_model_files(store: BlobStore, run: str, files: Mapping[str, bytes]) -> str:
-    """Stores the files, then their index. Returns the value of `run.model.files`."""
+    """Stores a model's files under their digests, then an index from file name to digest.
+
+    Returns the index's digest, which is the value of the setting `run.model.files`.
+    """
 
     def put(payload: bytes) -> str:
         assert len(payload) <= FILE_BYTES_MAX

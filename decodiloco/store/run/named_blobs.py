@@ -32,7 +32,11 @@ from streams.manifest import Manifest
 
 
 def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
-    """Key and manifest of the tensors that a run begins with: first those of each fragment."""
+    """Yields key and manifest of each blob of tensors that a run begins with.
+
+    These are each fragment's weights and outer optimizer state. A fork also has the checkpoints
+    that it inherits from its parent's learners, as their step 0, and the model's buffers.
+    """
     run = opening.run.name
     fragments = zip(opening.fragments, opening.outer_states, strict=True)
     for index, (parameters, outer) in enumerate(fragments):
@@ -48,7 +52,11 @@ def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
 def blobs_named_by(
     run: str, event: Event, opening: Opening | None = None
 ) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of each blob that an event declares stored; `RunOpened` by `opening`."""
+    """Key and manifest of each blob that an event declares stored.
+
+    `RunOpened` names only the blob with the run's settings. Pass that blob's content as `opening`
+    to get the initial tensors too.
+    """
     match event:
         case RunOpened():
             initial = initial_blobs(opening) if opening else ()
@@ -56,7 +64,9 @@ def blobs_named_by(
         case DeltaOffered():
             return ((key_of_offer(run, event), event.manifest),)
         case FragmentMerged():
-            names = stored_names(event.stored == "whole", event.patch is not None)
+            # A merge does not always store all blobs that it has computed.
+            is_whole = event.stored == "whole"
+            names = stored_names(is_whole, has_patch=event.patch is not None)
             return tuple(blob for name, blob in blobs_made_by(run, event).items() if name in names)
         case VersionStored():
             state = event.parameters, event.momentum, event.residual

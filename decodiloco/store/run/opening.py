@@ -183,7 +183,10 @@ class Opening:
 
 
 def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
-    """The blob and its manifest, whose digest is the blake3 of the whole blob."""
+    """Encodes a run's settings, layout and initial manifests as a blob; also gives its manifest.
+
+    Each newer schema appends optional fields. The oldest schema that holds the values is used.
+    """
     schema = _oldest_schema_for(opening)
     optional = [
         _plain_untrained(opening),
@@ -227,23 +230,25 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
         schema, run, layout, fragments, *optional = unpack(
             payload, OPENING_BYTES_MAX, OPENING_DEPTH_MAX
         )
+        # A list, not a look-up: a damaged `schema` may be unhashable.
         if (schema, len(optional)) not in list(_OPTIONAL_FIELD_COUNTS.items()):
             raise BlobCorrupt(
                 f"run manifest of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
             )
+        missing = _OPTIONAL_DEFAULTS[len(optional) :]  # the fields that an older schema lacks
         opening = Opening(
             _decode_run(run),
             Layout.model_validate(layout),
             tuple(Manifest.model_validate(fragment) for fragment in fragments),
             pack(run),
-            *_OPTIONAL_FIELDS.validate_python((*optional, *_OPTIONAL_DEFAULTS[len(optional) :])),
+            *_OPTIONAL_FIELDS.validate_python((*optional, *missing)),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
         raise BlobCorrupt(f"unreadable run manifest: {describe_first_error(error)}") from None
     if opening.run.outer.has_auto:
         raise BlobCorrupt("unreadable run manifest: run.outer has `auto` in place of a number")
     counts = opening.run.fragments, opening.layout.fragments, len(opening.fragments)
-    if len({*counts, len(opening.versions)}) > 1:
+    if any(count != len(opening.versions) for count in counts):
         raise BlobCorrupt(
             "the run's settings, layout and initial weights have {}, {} and {} fragments".format(
                 *counts
@@ -253,10 +258,11 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
 
 
 def decode_named_opening(opened: RunOpened, payload: bytes) -> Opening:
-    """Decodes the opening that `RunOpened` names.
+    """Decodes the blob with a run's settings, and checks it against the run's first event.
 
     Raises BlobCorrupt if it is another one, or if run, settings or layout differ from the event.
-    Unknown rules raise RulesUnknown first, since their opening may have unknown settings.
+    A newer version of the protocol's rules raises RulesUnknown first, since such a run may have
+    settings that this release cannot decode.
     """
     check_rules(opened.rules, f"run {opened.run}")
     opening = decode_opening(payload, opened.opening)

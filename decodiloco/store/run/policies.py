@@ -92,7 +92,11 @@ def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
 
 
 def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The prefixes that a role may read, and those that it may write."""
+    """The key prefixes that a role may read, and those that it may write.
+
+    `prefixes` has one for each kind of blob, and "run" for all of them. Below its `doctor` prefix,
+    a learner tests its access with `decodiloco doctor`.
+    """
     prefixes = prefixes_of(identity.run)
     match identity.role:
         case "learner":
