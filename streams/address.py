@@ -41,7 +41,8 @@ def parse_address(url: str) -> NatsAddress:
         files[name] = value
     found = tuple(servers.split(","))
     redacted = ",".join(_redacted_server(server, url) for server in found)
-    if len({server.startswith("ws") for server in redacted.split(",")}) > 1:
+    is_websocket = [server.startswith("ws") for server in redacted.split(",")]
+    if any(is_websocket) and not all(is_websocket):
         raise UsageError(f"{redacted}: name either WebSockets or other servers, not both")
     return NatsAddress(found, redacted, files.get("key"), files.get("ca"))
 
@@ -59,7 +60,8 @@ def parse_run_address(run_address: str) -> tuple[str, str]:
     servers, question_mark, query = run_address.partition("?")
     server, _, run = servers.rstrip("/").rpartition("/")
     try:
-        if not server.strip("/").partition("://")[2] or not run:
+        _, _, host = server.strip("/").partition("://")
+        if not host or not run:
             raise UsageError("no run is named")
         parse_address(server)
     except UsageError:
@@ -68,7 +70,7 @@ def parse_run_address(run_address: str) -> tuple[str, str]:
             "such as nats://127.0.0.1:4222/demo"
         ) from None
     url = server + question_mark + query
-    parse_address(url)
+    parse_address(url)  # checks the options too, with an error text of its own
     return url, check_name(run, "run")
 
 

@@ -52,7 +52,11 @@ class LastKnownRecord:
         self._digest = digest if position else genesis_digest(run)
 
     def advance(self, record: Envelope) -> Envelope:
-        """Takes the next record that was read; filtered readers skip some. Raises ChainBroken."""
+        """Makes `record` the last known one, and returns it.
+
+        Raises ChainBroken if it directly follows the last known record but names another digest
+        as its predecessor. A reader with a filter skips records, so a gap is no error.
+        """
         follows = record.position == self.position + 1
         if follows and self._digest and record.previous != self._digest:
             raise altered_error(self._stream, self.position, self._digest, record.previous)

@@ -82,6 +82,7 @@ def decode_message(payload: bytes) -> LearnerMessage:
     The error's text is recorded as the `reason` of MessageRefused, so keep the texts below and in
     `unpack` as they are.
     """
+    # The fast decoder takes only valid messages. The code after it says what is wrong with others.
     if len(payload) <= EVENT_BYTES_MAX:
         event = fast_decoder.try_decode_event(payload, SCHEMA)
         if event is not None and event.kind in _MESSAGE_KINDS:
@@ -104,7 +105,11 @@ def make_envelope(
     time_seconds: float,
     event: Event,
 ) -> Envelope:
-    """An envelope with its digest."""
+    """Wraps an event as a record of the tape, and computes the record's digest.
+
+    `previous` is the digest of the record before, `fence` the writer's fencing number, and `source`
+    the inbox message that the event came from, if any.
+    """
     assert 1 <= position <= POSITION_MAX and len(previous) == 32
     unsigned = Envelope(position, previous, fence, writer, source, time_seconds, event)
     digest = digest_of(encode_envelope(unsigned))
@@ -222,7 +227,11 @@ def _canonical(value: Any) -> Any:
 
 
 def _stored_form(value: BaseModel | float) -> dict[str, Any] | float:
-    """The fields of a model, or a float of numpy as a plain one."""
+    """What msgpack stores for a value that it does not know.
+
+    A numpy float becomes a plain one. A model becomes its fields, without those that have their
+    default value, so that records from before a field existed keep their bytes.
+    """
     if isinstance(value, float):
         return float(value)
     fields = value.__dict__.copy()  # frozen, so __dict__ holds exactly its fields
@@ -255,7 +264,8 @@ def _check_depth(value: Any, left: int) -> None:
         raise Unreadable("nested too deep")
     items: Iterable[Any] = value.values() if isinstance(value, dict) else value
     if left > 1:
-        items = filter(None, items)  # an empty item fits, and a message can hold 16,000 of them
+        # Skip empty items for speed: they cannot be too deep, and a message can hold 16,000.
+        items = filter(None, items)
     for item in items:
         if type(item) not in _SCALARS:
             _check_depth(item, left - 1)

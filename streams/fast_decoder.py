@@ -79,15 +79,17 @@ def try_decode_event(payload: bytes, schema: int) -> Event | None:
 
 
 def _canonical_event(items: tuple[Any, ...], payload: bytes, schema: int) -> Event:
-    """The event in a payload's decoded `items`: the schema first, and kind and fields last.
+    """Decodes the event in a payload, and raises ValueError unless it encodes to the same bytes.
 
-    Raises ValueError unless encoding it again gives the payload.
+    `items` are the payload's array: the schema version first, and last the event's kind and its
+    fields, which are still raw msgpack.
     """
     kind = items[-2]
+    raw_fields = items[-1]
     is_known = items[0] == schema and kind in EVENT_BY_KIND
     if is_known and (decoder := _decoder_for(kind)):
         decode, to_event = decoder
-        struct = decode(items[-1])
+        struct = decode(raw_fields)
         if _encode_sorted((*items[:-1], struct)) == payload:
             event: Event = to_event(struct)
             return event
@@ -111,7 +113,7 @@ def _decoder_for(kind: str) -> tuple[Callable[[msgspec.Raw], Any], Converter] | 
 
 @cache
 def _struct_for(model: type[BaseModel]) -> type[msgspec.Struct]:
-    """A struct with the same fields, order and limits."""
+    """Builds a msgspec struct type with the fields, order and limits of a pydantic model."""
     fields: list[Any] = []
     for name, schema in _field_schemas(model):
         default = (schema["default"],) if schema["type"] == "default" else ()
@@ -127,13 +129,14 @@ def _struct_for(model: type[BaseModel]) -> type[msgspec.Struct]:
 
 
 def _field_schemas(model: type[BaseModel]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Name and core schema of each field."""
+    """Yields the name and the pydantic core schema of each field, with references resolved."""
     schema: Any = model.__pydantic_core_schema__
     definitions: dict[str, Any] = {}
     if schema["type"] == "definitions":
         definitions = {definition["ref"]: definition for definition in schema["definitions"]}
         schema = schema["schema"]
-    schema = _resolve_refs(_resolve_refs(schema, definitions)["schema"], definitions)
+    model_schema = _resolve_refs(schema, definitions)
+    schema = _resolve_refs(model_schema["schema"], definitions)  # it wraps that of its fields
     if schema["type"] != "model-fields":
         raise UnsupportedSchema(f"{model.__name__} is not a plain model")
     for name, field in schema["fields"].items():
@@ -185,7 +188,7 @@ def _field_type(schema: Mapping[str, Any]) -> Any:
         case "literal":
             return Literal[tuple(schema["expected"])]
         case "tuple":
-            if schema["variadic_item_index"] != 0:
+            if schema["variadic_item_index"] != 0:  # anything but tuple[X, ...]
                 raise UnsupportedSchema("a tuple of mixed types")
             base: Any = GenericAlias(tuple, (_field_type(schema["items_schema"][0]), ...))
             limits = {"max_length": schema.get("max_length")}
@@ -219,8 +222,8 @@ def _converter_for(model: type[BaseModel]) -> Converter:
 
     It skips pydantic's validation, since the struct has the same limits.
     """
-    single: list[tuple[str, Converter]] = []
-    many: list[tuple[str, Converter]] = []
+    model_fields: list[tuple[str, Converter]] = []  # those that hold another model
+    tuple_fields: list[tuple[str, Converter]] = []  # those that hold a tuple of models
     defaults: list[tuple[str, Any]] = []
     for name, schema in _field_schemas(model):
         if schema["type"] == "default":
@@ -229,10 +232,11 @@ def _converter_for(model: type[BaseModel]) -> Converter:
         if schema["type"] == "nullable":
             schema = schema["schema"]
         if schema["type"] == "model":
-            single.append((name, _converter_for(schema["cls"])))
+            model_fields.append((name, _converter_for(schema["cls"])))
         elif schema["type"] == "tuple" and schema["items_schema"][0]["type"] == "model":
-            many.append((name, _converter_for(schema["items_schema"][0]["cls"])))
-    required = model.model_fields.keys() - dict(defaults).keys()  # shared: models are frozen
+            tuple_fields.append((name, _converter_for(schema["items_schema"][0]["cls"])))
+    # All instances may share this set, since the models are frozen.
+    required = model.model_fields.keys() - dict(defaults).keys()
 
     def convert(struct: Any) -> Any:
         """Builds the model as `model_construct` would. Raises ValueError for a stored default."""
@@ -240,16 +244,18 @@ def _converter_for(model: type[BaseModel]) -> Converter:
         fields_set = required
         for name, default in defaults:
             if fields[name] is not default:
-                if fields[name] == default:  # msgspec omits only the very object
+                # The payload spelled out a default. Encoding it again does not show that, since
+                # msgspec omits only the identical object, not an equal one.
+                if fields[name] == default:
                     raise ValueError("the canonical form omits a default")
                 fields_set = fields_set | {name}
-        for name, convert_part in single:
+        for name, convert_part in model_fields:
             if fields[name] is not None:
                 fields[name] = convert_part(fields[name])
-        for name, convert_part in many:
+        for name, convert_part in tuple_fields:
             if fields[name]:
                 fields[name] = tuple(map(convert_part, fields[name]))
-        event = _new(model)
+        event = _new(model)  # without `__init__`; the next lines fill pydantic's four slots
         _set_dict(event, fields)
         _set_fields_set(event, fields_set)
         _set_extra(event, None)

@@ -50,7 +50,7 @@ class MemoryTape:
         return [decode_envelope(payload) for payload in self._records[after : after + limit]]
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
-        """Yields the records after a position without end; with `learner`, only its part."""
+        """Yields the records after a position without end; `learner` skips other learners'."""
         position = after
         while True:
             await self._notifier.wait_for_more(self._records, position)

@@ -48,7 +48,11 @@ class Segment:
 
 
 def encode_segment(before: Chain, records: Sequence[Envelope]) -> bytes:
-    """Encodes a segment. Raises ChainBroken for records that do not follow `before`."""
+    """Encodes consecutive records as one archive blob: a header, the records, and a checksum seal.
+
+    `before` is the position and digest of the record before them. Raises ChainBroken if they do
+    not follow it.
+    """
     assert 1 <= len(records) <= RECORDS_MAX
     pieces = [encode_file_header(MAGIC, VERSION, pack([before.run, before.position, before.tip]))]
     chain = before
@@ -89,8 +93,11 @@ def decode_segment(payload: bytes, name: str) -> Segment:
 
 
 def _decode_header(payload: bytes) -> tuple[Chain, int]:
-    """The chain that a segment follows, and where its records begin. Raises Unreadable."""
-    fixed = len(MAGIC) + 2 + LENGTH.size
+    """Decodes a segment's header. Raises Unreadable.
+
+    Returns the position and digest of the record before the segment, and the offset of its records.
+    """
+    fixed = len(MAGIC) + 2 + LENGTH.size  # the magic, a two-byte version, the header's length
     if len(payload) < fixed + SEAL_BYTES or payload[: len(MAGIC)] != MAGIC:
         raise Unreadable("it does not start as a segment does")
     version = int.from_bytes(payload[len(MAGIC) : len(MAGIC) + 2], "big")

@@ -100,7 +100,7 @@ async def append_confirmed(
     loop = asyncio.get_running_loop()
     deadline = loop.time() + patience_seconds
     pauses = doubling_pauses(0.05, 2.0)
-    checks = 0
+    checks = 0  # of refusals without a record at the position, which suggest lost records
     unstored = 0  # appends in a row that got no reply, although the server answers reads
     while True:
         outcome = await tape.append(batch)
@@ -121,6 +121,7 @@ async def append_confirmed(
                 return Appended(batch[-1].position)
             return AppendRefused(f"position {found[0].position} has another writer's record")
         why = outcome.why
+        # A server that reads but does not store likely has a full disk; say so unless `why` does.
         if unstored >= UNSTORED_APPENDS_MIN and " full" not in why:
             why = f"{why}. {ONLY_READS}"
         if loop.time() > deadline:

@@ -27,7 +27,11 @@ REPLY_LIMITS = {"max": 1, "expires": "1m"}
 
 
 def accounts_text(run: str, roster: Roster) -> str:
-    """The run's own account, and one for each learner, evaluator and viewer."""
+    """The accounts of a run, as text for the configuration of nats-server.
+
+    `roster` has the identity of each public key. Each learner, evaluator and viewer gets a separate
+    account, which imports only the subjects that it may use. All other roles share the run's.
+    """
     users = [(key, roster[key]) for key in sorted(roster, key=lambda key: roster[key].name)]
     domains = domains_of(roster.values())
     separate = [(key, identity) for key, identity in users if identity.has_own_account]
@@ -56,12 +60,12 @@ def accounts_text(run: str, roster: Roster) -> str:
     for key, identity in separate:
         subject = heartbeats.get(identity.account)
         exports = [{"stream": subject, "accounts": viewers}] if subject else []
-        heard = heartbeats if identity.role == "viewer" else {}
+        heard_subjects = heartbeats if identity.role == "viewer" else {}
         lines += [
             f"{json.dumps(identity.account)}: {{",
             f"  exports: {json.dumps(exports)}",
             "  imports: [",
-            *(f"    {line}" for line in _imports(identity, domains, heard)),
+            *(f"    {line}" for line in _imports(identity, domains, heard_subjects)),
             "  ]",
             f"  users: [{_user(key, identity, domains)}]",
             "}",
@@ -70,7 +74,11 @@ def accounts_text(run: str, roster: Roster) -> str:
 
 
 def _exports(identities: Sequence[Identity], domains: Collection[str]) -> list[str]:
-    """One line per subject, with the accounts that may import it."""
+    """The exports of the run's NATS account: a line per subject, with who may import it.
+
+    NATS calls a subject that takes requests a "service", and one that is only listened to a
+    "stream". A service that answers with several messages needs the response type "stream".
+    """
     exports: dict[tuple[str, str], dict[str, Any]] = {}
     for identity in identities:
         subjects: list[tuple[str, str, bool]] = [
@@ -87,7 +95,11 @@ def _exports(identities: Sequence[Identity], domains: Collection[str]) -> list[s
 
 
 def _imports(identity: Identity, domains: Collection[str], heard: Mapping[str, str]) -> list[str]:
-    """One line per subject that an account imports. `heard` has other accounts' heartbeats."""
+    """The imports of an identity's separate NATS account, as one line per subject.
+
+    Most come from the run's account, which is named after the run. `heard` has the heartbeat
+    subject of each other account that this one listens to.
+    """
     lines = []
     for service in services_of(identity, domains):
         entry: dict[str, Any] = {

@@ -18,10 +18,11 @@ ANSWER_BYTES_MAX = 256
 
 
 def follow_fork(invitation: Invitation, path: str, seconds_max: float) -> Invitation:
-    """The invitation with the gateway's run, which `read_invitation` gives from then on too.
+    """Asks the inviting host which run it serves, and returns the invitation with that run's name.
 
-    Raises ServerUnreachable without an answer. After a refusal it stays as it is; the connection
-    that follows reports why.
+    The host may have replaced the run by a fork. `read_invitation` then gives the new name too, for
+    the rest of this process. Raises ServerUnreachable without an answer. If the host refuses us or
+    is not trusted, the invitation is returned unchanged; the connection that follows reports why.
     """
     key = read_key(path)
     headers = {"Authorization": f"Bearer {key.public}:{gateway_secret(key)}"}

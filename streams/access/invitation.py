@@ -26,7 +26,7 @@ BYTES_MAX = 64 * 1024
 CHECKSUM_BYTES = 8
 
 _IGNORED = b"\0\t\n\r >\xc2\xa0"  # UTF-16 has zeros, and a web page no-break spaces
-_TEXT = re.compile(MARK + rb"([0-9]{1,3}):([A-Za-z0-9_=-]+)\.")
+_TEXT = re.compile(MARK + rb"(?P<version>[0-9]{1,3}):(?P<base64>[A-Za-z0-9_=-]+)\.")
 
 CURRENT_RUNS: dict[str, str] = {}
 """By seed, the run that the gateway has named to this process; a fork keeps its parent's seeds."""
@@ -97,7 +97,7 @@ class Invitation(BaseModel):
         )
 
     def text(self) -> str:
-        """The content of its file."""
+        """The text of the invitation's file: two comments, a marker, and base64 up to a period."""
         payload = self.model_dump_json().encode()
         coded = base64.urlsafe_b64encode(payload + blake3(payload).digest(CHECKSUM_BYTES))
         lines = textwrap.wrap(f"{coded.decode()}.", 76, break_on_hyphens=False)
@@ -120,22 +120,24 @@ def read_invitation(path: Path | str) -> Invitation | None:
             payload = file.read(BYTES_MAX)
     except OSError, ValueError:
         return None
+    # Ignore the white space and quoting that an email or a chat may have added.
     is_marked = re.search(MARK + rb"[0-9]+:", payload.translate(None, _IGNORED))
     if not is_marked and not str(path).endswith(SUFFIX):
         return None
     found = parse_invitation(payload, str(path))
+    # The host may have told this process that a fork has replaced the run; see `follow_fork`.
     return found.model_copy(update={"run": CURRENT_RUNS.get(found.seed, found.run)})
 
 
 def parse_invitation(payload: bytes, name: str) -> Invitation:
     """Decodes an invitation's text. Raises UsageError, whose text has nothing of the payload."""
     found = _TEXT.search(payload.translate(None, _IGNORED))
-    if found is not None and found[1] != VERSION:
+    if found is not None and found["version"] != VERSION:
         raise UsageError(f"invitation {name} is from a newer decodiloco: upgrade it here")
     try:
         if found is None:
             raise ValueError("its beginning or its end is missing")
-        decoded = base64.urlsafe_b64decode(found[2])
+        decoded = base64.urlsafe_b64decode(found["base64"])
         body = decoded[:-CHECKSUM_BYTES]
         checksum = decoded[-CHECKSUM_BYTES:]
         if blake3(body).digest(CHECKSUM_BYTES) != checksum:

@@ -83,7 +83,9 @@ def make_key(folder: Path, identity: Identity, seed: str = "") -> Key:
 
 def read_key(path: str) -> Key:
     """Reads a key file. Raises UsageError if it is invalid or readable by other users."""
-    if invitation := read_invitation(path):  # `join` warns of its mode, which a download sets
+    # An invitation also holds a key. Downloads are often readable by others, so its file mode is
+    # not checked here; `join` only warns of it.
+    if invitation := read_invitation(path):
         return _key(invitation.identity, path, invitation.seed, invitation)
     try:
         if Path(path).stat().st_mode & OTHER_USERS_MODE:
@@ -118,8 +120,9 @@ def _key(identity: Identity, path: str, seed: str, invitation: Invitation | None
 
 def _public(seed: str) -> str:
     """The public key of a seed. Raises NkeysError if the seed is invalid."""
-    raw = base64.b32decode(f"{seed}======")
-    if nkeys.crc16_checksum(bytearray(raw[:-2])) != raw[-2:]:  # the library does not check it
+    raw = base64.b32decode(f"{seed}======")  # seeds are written without their base32 padding
+    checksum = raw[-2:]
+    if nkeys.crc16_checksum(bytearray(raw[:-2])) != checksum:  # the library does not check it
         raise nkeys.ErrInvalidSeed
     pair = nkeys.from_seed(bytearray(seed.encode()))
     try:

@@ -162,7 +162,7 @@ def rights_of(identity: Identity, domains: Collection[str] = ()) -> Rights:
         requests = merge_subject(identity.run, identity.id)
         own_heartbeats = heartbeat_subject(identity.run, identity.role, identity.id)
         return Rights((own_heartbeats,), (replies, requests, heartbeats), may_reply=True)
-    if identity.role == "leaf":
+    if identity.role == "leaf":  # a region's NATS server, which connects to the central one
         return _leaf_rights(identity)
     services = tuple(service.own_subject for service in services_of(identity))
     heard = (heartbeats,) if heartbeat_subjects_of(identity) else ()
@@ -170,14 +170,15 @@ def rights_of(identity: Identity, domains: Collection[str] = ()) -> Rights:
 
 
 def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Service, ...]:
-    """What an identity with a separate account may send into the run's account.
+    """The subjects on which a learner, evaluator or viewer may send into the run's NATS account.
 
-    A learner connects to the server of its region, so the region's domain is the server's own.
+    These are JetStream requests to read the tape and the inboxes' state, and the subjects of its
+    own messages and heartbeats. `domains` are the regions with a JetStream domain of their own.
     """
     run = identity.run
     tape = tape_stream(identity.run)
     calls = [f"STREAM.INFO.{tape}"]
-    if identity.role == "learner":
+    if identity.role == "learner":  # it reads only its own events, through prepared consumers
         for consumer in consumers_of(identity):
             calls += [
                 f"CONSUMER.INFO.{tape}.{consumer.name}",
@@ -187,11 +188,14 @@ def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Serv
     else:
         calls.append(f"STREAM.MSG.GET.{tape}")
     services = [
-        Service(f"{API}.{call}", f"{identity.api_prefix}.{call}", "MSG.NEXT" in call)
+        Service(
+            f"{API}.{call}", f"{identity.api_prefix}.{call}", has_many_replies="MSG.NEXT" in call
+        )
         for call in calls
     ]
     messages = MESSAGES_OF.get(identity.role, ())
-    if messages or identity.role == "viewer":  # a viewer shows how full they are
+    if messages or identity.role == "viewer":  # a viewer shows how full the inboxes are
+        # A learner connects to the server of its region, so its requests need no domain.
         remote_domains = () if identity.role == "learner" else domains
         for region in identity.regions:
             call = f"STREAM.INFO.{inbox_stream(run, region)}"
@@ -214,7 +218,7 @@ def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Serv
 
 
 def heartbeat_subjects_of(identity: Identity) -> tuple[str, ...]:
-    """The heartbeats that a separate account may import."""
+    """The subjects of the heartbeats that an identity with its own NATS account may listen to."""
     match identity.role:
         case "learner":
             return (f"pulse.{identity.run}.syncer.*",)

@@ -45,7 +45,11 @@ class Connection(AbstractAsyncContextManager["Connection"]):
         self.identity: Identity | None = key.identity if key else None
 
     def tape(self, run: str) -> JetStreamTape:
-        """The tape of a run; our key determines what we may read and write."""
+        """The tape of a run, in the variant that our key permits.
+
+        Learners, evaluators and viewers have accounts of their own, and may only read: a learner
+        the events that concern it, the others all events, by polling.
+        """
         identity = self.identity
         if identity is None or not identity.has_own_account:
             return JetStreamTape(self.link, run)
@@ -100,7 +104,7 @@ class NatsCalls:
             try:
                 await self._serve_on(await self._link.live_link(None), subject, handler)
             except NoAnswer:
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.02)  # the link has failed; a new one is being made
 
     async def _serve_on(self, link: Link, subject: str, handler: CallHandler) -> None:
         """Replies to requests on one link until it closes, which raises NoAnswer."""
@@ -141,7 +145,7 @@ class NatsHeartbeats:
             try:
                 queue = await link.subscribe(subject, QUEUED_HEARTBEATS_MAX)
             except NoAnswer:
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.02)  # the link has failed; a new one is being made
                 continue
             try:
                 while True:

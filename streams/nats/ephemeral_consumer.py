@@ -62,7 +62,7 @@ async def follow_stream(
     while True:
         await asyncio.sleep(pause_seconds)
         pause_seconds = min(2 * pause_seconds + 0.02, PULL_PAUSE_SECONDS_MAX)
-        consumer = await _create_consumer(link, stream, region, _settings(cursor, filters))
+        consumer = await _create_consumer(link, stream, region, _consumer_settings(cursor, filters))
         if consumer is None:
             continue
         try:
@@ -83,20 +83,22 @@ class EphemeralConsumer:
     """One consumer on one link, with two requests open."""
 
     def __init__(self, link: Link, api: str, consumer: str, queue: SubscriptionQueue) -> None:
+        """Wraps the pull consumer "STREAM.NAME", whose messages arrive in `queue`."""
         self._link = link
         self._next_subject = f"{api}.CONSUMER.MSG.NEXT.{consumer}"
         self._delete_subject = f"{api}.CONSUMER.DELETE.{consumer}"
         self._inbox = queue.subject.removesuffix(".*")
         self._queue = queue
+        # If the server denies our requests, reading the queue must fail instead of waiting.
         queue.required_subjects.add(self._next_subject.lower())
-        self._pending_messages = 0  # that the open requests may still deliver
+        self._pending_messages = 0  # how many the open requests may still deliver
         self._requests_sent = 0
         self._received_messages = 0
 
     async def next_message(self) -> StreamMessage | None:
         """The next message; None when this consumer must be replaced."""
         while True:
-            while self._pending_messages <= BATCH_MESSAGES:
+            while self._pending_messages <= BATCH_MESSAGES:  # ask ahead, to hide the round trip
                 await self._request_batch()
             message = await self._queue.take(CONSUMER_SILENCE_SECONDS_MAX)
             if message is None:
@@ -137,13 +139,13 @@ class EphemeralConsumer:
         if status == "100":  # heartbeat
             return True
         undelivered = headers.get("Nats-Pending-Messages", "")
-        if status == "408" and undelivered.isdigit():
+        if status == "408" and undelivered.isdigit():  # a request expired before it was filled
             self._pending_messages -= int(undelivered)
             return True
         return False  # 404, 409, 503: deleted, moved, server shut down, unknown
 
     def _accept_next(self, message: Msg) -> StreamMessage | None:
-        """The message if it is next in the consumer's own numbering, else None."""
+        """Counts a delivered message and returns it; None if one before it was lost on the way."""
         delivery = parse_ack_subject(message.reply)
         self._pending_messages -= 1
         self._received_messages += 1
@@ -168,7 +170,8 @@ def parse_ack_subject(reply: str) -> Delivery:
     A domain and an account hash may precede the stream, and a token may follow at the end.
     """
     tokens = reply.split(".")
-    first = 5 if len(tokens) == 9 else 7
+    has_domain = len(tokens) != 9  # the form above has nine
+    first = 7 if has_domain else 5  # the index of <stream seq>
     stream_sequence, consumer_sequence, _, pending = tokens[first : first + 4]
     return Delivery(int(stream_sequence), int(consumer_sequence), int(pending))
 
@@ -196,7 +199,7 @@ async def _create_consumer(
     return EphemeralConsumer(live, live.api_prefix_for(region), f"{stream}.{name}", queue)
 
 
-def _settings(cursor: int, filters: Sequence[str]) -> dict[str, Any]:
+def _consumer_settings(cursor: int, filters: Sequence[str]) -> dict[str, Any]:
     """The config of a consumer in memory that delivers the messages after `cursor`."""
     config: dict[str, Any] = {
         "name": secrets.token_hex(8),

@@ -111,7 +111,7 @@ class JetStreamInbox:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEND_SECONDS
         pauses = doubling_pauses(0.02, 0.5)
-        first_link = self._link.live_link_now()
+        first_link = self._link.live_link_now()  # only for the hint in the final error
         while True:
             left_seconds = max(0.05, deadline - loop.time())
             try:
@@ -119,7 +119,7 @@ class JetStreamInbox:
                 reply = await link.request(message, seconds=min(SEND_ATTEMPT_SECONDS, left_seconds))
                 return int(parse_api_reply(subject, reply)["seq"])
             except NoResponders:
-                first_link = None
+                first_link = None  # the server has answered, so that hint does not apply
                 with suppress(ServerUnreachable):
                     await self.inbox_id()  # raises StreamMissing if that is why
             except ServerUnreachable:
@@ -133,7 +133,11 @@ class JetStreamInbox:
             await asyncio.sleep(next(pauses))
 
     async def _explain_silence(self, link: Link | None) -> str:
-        """A hint if the link has lasted through all attempts and the stream answers a read."""
+        """A sentence to append to the error for unanswered sends; empty if there is none.
+
+        If the connection has lasted through all attempts and the stream answers a read, the server
+        is up but does not store, which suggests a full disk.
+        """
         if link is not None and not link.ended.is_set():
             with suppress(TransientError):
                 call = f"STREAM.INFO.{self._stream}"
@@ -151,7 +155,10 @@ class JetStreamInbox:
 
 
 def inbox_id_of(info: dict[str, Any]) -> str:
-    """The inbox's id, from the stream's info."""
+    """The random id that an inbox's stream got at its creation, stored as "life" in its metadata.
+
+    It tells a recreated stream from the original. Raises StreamUnfit if it is missing.
+    """
     inbox_id = info["config"].get("metadata", {}).get("life")
     if not inbox_id:
         raise StreamUnfit(

@@ -144,16 +144,17 @@ class Link:
     """One connection to a NATS server, for publishing, requests and subscriptions."""
 
     def __init__(self, name: str, endpoint: Endpoint, on_end: Callable[[], None]) -> None:
+        """Prepares one connection to a NATS server. `on_end` is called once, when it ends."""
         self.client = TolerantClient()
         self.ended = asyncio.Event()
-        self.reason = ""
+        self.reason = ""  # why it has ended, or its first error
         self.endpoint = endpoint
         self._name = name
         self._on_end = on_end
-        self._inbox = ""
+        self._inbox = ""  # the prefix of the subjects on which replies arrive
         self._pending_requests: dict[str, _PendingRequest] = {}  # by the reply subject's token
         self._queues: list[SubscriptionQueue] = []
-        self._denied_messages: dict[str, str] = {}
+        self._denied_messages: dict[str, str] = {}  # the error text for each denied subject
         self._websocket: WebSocket | None = None
 
     async def open(self, servers: Sequence[str]) -> None:
@@ -176,25 +177,26 @@ class Link:
             "reconnect_time_wait": 0.05,
             "dont_randomize": True,  # the caller sets the order
             "connect_timeout": seconds,
-            "ping_interval": 3600,  # ReconnectingLink pings
+            "ping_interval": 3600,  # in effect off: ReconnectingLink sends its own pings
             "pending_size": PENDING_BYTES_MAX,
             "error_cb": self._on_error,
             "closed_cb": self._on_closed,
             **self.endpoint.client_options(),
         }
+        # nats-py swallows a cancellation while it connects, so count those of this task ourselves.
         task = asyncio.current_task()
         cancels = task.cancelling() if task else 0
         try:
             async with asyncio.timeout(seconds):
                 await self.client.connect(servers=list(servers), name=self._name, **options)
-                if not self.client.is_connected:  # nats-py takes the end of the stream for a PONG
+                if not self.client.is_connected:  # nats-py mistakes a closed socket for a PONG
                     raise nats.errors.UnexpectedEOF
                 self._inbox = self.client.new_inbox()
                 await self.client.subscribe(f"{self._inbox}.*", cb=self._on_reply)
         except (OSError, nats.errors.Error, TimeoutError) as error:
             reason = self.reason or _describe_connect_error(error, seconds)
             await self.close()
-            if task and task.cancelling() > cancels:  # the client swallows it while connecting
+            if task and task.cancelling() > cancels:
                 raise asyncio.CancelledError from None
             if self._websocket is not None and self._websocket.refusal is not None:
                 raise self._websocket.refusal from None
@@ -205,7 +207,7 @@ class Link:
             if invitation := self.endpoint.invitation:
                 raise kind(invitation.describe_silence(reason)) from None
             raise kind(f"no NATS server answers at {shown} ({reason}): {advice}") from None
-        if task and task.cancelling() > cancels:  # also if it came together with an answer
+        if task and task.cancelling() > cancels:  # cancelled just as it connected
             await self.close()
             raise asyncio.CancelledError
         try:
@@ -231,7 +233,7 @@ class Link:
                 "message: raise `max_payload` in its configuration"
             ) from None
         except (OSError, nats.errors.Error) as error:
-            if self.client.is_closed:  # it reports that only when its socket is closed too
+            if self.client.is_closed:  # its callback comes only once the socket is closed too
                 self.end(self.reason or str(error))
             raise NoAnswer(self.reason or str(error)) from None
         if task and task.cancelling() > cancels:  # the client swallows cancellation in a flush
@@ -278,8 +280,9 @@ class Link:
         It is the server's own prefix if the server is in that domain or in none. Clients with their
         own account use one prefix for all; the account's imports add the domain.
         """
-        is_own = not region or self.client.domain in ("", region)
-        if is_own or self.endpoint.api_prefix != API:
+        is_local = not region or self.client.domain in ("", region)
+        has_own_account = self.endpoint.api_prefix != API
+        if is_local or has_own_account:
             return self.endpoint.api_prefix
         return domain_api_prefix(region)
 
@@ -304,7 +307,7 @@ class Link:
         except NoResponders:
             if invitation := self.endpoint.invitation:
                 raise NoAnswer(invitation.describe_silence("it is starting or stopping")) from None
-            if not subject.startswith(self.endpoint.api_prefix):
+            if not subject.startswith(self.endpoint.api_prefix):  # it went to another region
                 raise NoResponders(
                     f"a NATS server answers, but not that of region {region} ({subject}): is its "
                     "leaf server running and connected to this one?"
@@ -415,6 +418,7 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
         error = answer["error"]
         code = int(error.get("err_code", 0))
         description = str(error.get("description", ""))
+        # A cluster gives this code for a new consumer while the stream's server is down.
         is_stream_offline = code == INSUFFICIENT_RESOURCES and ".CONSUMER.CREATE." in subject
         if code in UNAVAILABLE_CODES or is_stream_offline:
             raise NoAnswer(f"a server of the cluster is down for {subject}: {description}")

@@ -38,7 +38,7 @@ class Mirror:
 
 
 async def find_mirror(connection: Connection, run: str) -> Mirror | None:
-    """The mirror on the connected server, or None if that server has the tape itself."""
+    """Describes the connected server's copy of the tape; None if it has the original."""
     info = await connection.link.idempotent_request(f"STREAM.INFO.{tape_stream(run)}")
     source = info["config"].get("mirror")
     if not source:
@@ -60,6 +60,7 @@ async def provision_mirrors(connection: Connection, run: str, regions: Sequence[
     identity = connection.identity
     if identity is not None and identity.role != "operator":
         return  # others may not access the mirrors
+    # The tape is in the domain of the server that we are connected to; other regions get a copy.
     hub = (await connection.link.live_link()).client.domain
     remote = [region for region in regions if hub and region != hub]
     if not remote:
@@ -90,7 +91,9 @@ async def _ensure_mirror(
             f"{name} in region {region} is not a mirror of the tape: another run of this name was "
             "created there; choose another run name, or delete that stream"
         )
-    if (config.get("metadata") or {}).get(ORIGIN_KEY) != wanted["metadata"][ORIGIN_KEY]:
+    # A mirror records when its tape was created. Another time means that the tape was replaced.
+    tape_created = (config.get("metadata") or {}).get(ORIGIN_KEY)
+    if tape_created != wanted["metadata"][ORIGIN_KEY]:
         await link.api_request(f"STREAM.DELETE.{name}", seconds=STREAM_SECONDS, region=region)
         return await _create_mirror(connection, run, region, wanted)
     for field in ("mirror", "deny_delete", "deny_purge", "num_replicas"):
@@ -105,7 +108,10 @@ async def _ensure_mirror(
 async def _create_mirror(
     connection: Connection, run: str, region: str, wanted: dict[str, Any]
 ) -> None:
-    """Creates the mirror with a new consumer: an old one would not deliver its records again."""
+    """Creates a region's copy of the tape, and the consumer on the tape that feeds it.
+
+    An existing consumer is deleted first, since it would not deliver its records again.
+    """
     name = mirror_name(region)
     tape = tape_stream(run)
     link = connection.link
@@ -121,7 +127,7 @@ async def _create_mirror(
         "deliver_policy": "all",
         "ack_policy": "flow_control",
         "flow_control": True,
-        "idle_heartbeat": 1_000_000_000,  # the only value that servers accept here
+        "idle_heartbeat": 1_000_000_000,  # 1 s in ns, the only value that servers accept here
     }
     body = {"stream_name": tape, "config": config}
     await link.api_request(f"CONSUMER.CREATE.{tape}.{name}", body)
@@ -135,7 +141,8 @@ async def _await_contact(connection: Connection, name: str, region: str) -> None
     deadline = loop.time() + STREAM_SECONDS
     while True:
         info = await connection.link.idempotent_request(f"STREAM.INFO.{name}", region=region)
-        if int(info["mirror"].get("active", -1)) >= 0:
+        has_contact = int(info["mirror"].get("active", -1)) >= 0  # the time since the last one
+        if has_contact:
             return
         if loop.time() > deadline:
             raise StreamUnfit(

@@ -50,7 +50,7 @@ async def provision(
     """
     if not regions:
         raise UsageError(f"run {run}: name at least one region")
-    await _ensure(connection, tape_settings(run, replicas))
+    await _ensure_stream(connection, tape_settings(run, replicas))
     await provision_inboxes(connection, run, regions)
     await provision_mirrors(connection, run, regions)
 
@@ -58,7 +58,7 @@ async def provision(
 async def provision_inboxes(connection: Connection, run: str, regions: Sequence[str]) -> None:
     """Creates the inboxes of a run, each with a new id, or checks existing ones."""
     for region in regions:
-        await _ensure(connection, inbox_settings(run, region), region)
+        await _ensure_stream(connection, inbox_settings(run, region), region)
 
 
 async def provision_consumers(connection: Connection, identity: Identity) -> None:
@@ -101,7 +101,7 @@ async def has_mirror(connection: Connection, run: str) -> bool:
 def tape_settings(run: str, replicas: int = 1) -> dict[str, Any]:
     """Required settings of a tape's stream: no event is ever lost, altered or deleted."""
     return {
-        **_settings(tape_stream(run), f"tape.{check_name(run, 'run')}.>"),
+        **_shared_settings(tape_stream(run), f"tape.{check_name(run, 'run')}.>"),
         "num_replicas": replicas,
         "max_msg_size": ENVELOPE_BYTES_MAX + HEADER_BYTES_MAX,
         "max_age": 0,
@@ -119,7 +119,7 @@ def inbox_settings(run: str, region: str) -> dict[str, Any]:
     """
     subject = f"in.{check_name(run, 'run')}.{check_name(region, 'region')}.*.*"
     return {
-        **_settings(inbox_stream(run, region), subject),
+        **_shared_settings(inbox_stream(run, region), subject),
         "num_replicas": 1,
         "max_msg_size": EVENT_BYTES_MAX + HEADER_BYTES_MAX,
         "max_age": nanoseconds(INBOX_SECONDS_MAX),
@@ -129,7 +129,7 @@ def inbox_settings(run: str, region: str) -> dict[str, Any]:
     }
 
 
-def _settings(name: str, subject: str) -> dict[str, Any]:
+def _shared_settings(name: str, subject: str) -> dict[str, Any]:
     """The settings that tape and inboxes share: on disk, and closed to deletion."""
     return {
         "name": name,
@@ -153,19 +153,19 @@ def _settings(name: str, subject: str) -> dict[str, Any]:
     }
 
 
-async def _ensure(connection: Connection, wanted: dict[str, Any], region: str = "") -> None:
+async def _ensure_stream(connection: Connection, wanted: dict[str, Any], region: str = "") -> None:
     """Creates a stream if it is missing, and raises StreamUnfit unless it has these settings."""
     name = wanted["name"]
-    is_inbox = wanted["max_age"] > 0
+    is_inbox = wanted["max_age"] > 0  # the tape's messages never expire
     info = await find_stream(connection, name, region)
     if info is None:
         metadata = dict(wanted["metadata"])
         if is_inbox:
-            metadata["life"] = secrets.token_hex(8)
+            metadata["life"] = secrets.token_hex(8)  # an id that tells it from earlier inboxes
         info = await create_stream(connection, {**wanted, "metadata": metadata}, region)
-    _check(info["config"], wanted)
+    _check_settings(info["config"], wanted)
     if is_inbox:
-        inbox_id_of(info)
+        inbox_id_of(info)  # raises StreamUnfit if the id is missing
 
 
 async def _info(connection: Connection, name: str, region: str) -> dict[str, Any]:
@@ -197,11 +197,12 @@ async def create_stream(
     deadline = loop.time() + PEERS_SECONDS
     while True:
         try:
-            return await _create_now(connection, settings, region)
+            return await _try_create(connection, settings, region)
         except ApiError as error:
             if error.code not in TOO_FEW_SERVERS:
                 raise
-            if "offline" not in error.description or loop.time() > deadline:
+            may_be_starting = "offline" in error.description
+            if not may_be_starting or loop.time() > deadline:
                 raise StreamUnfit(
                     f"{settings['name']} needs {settings['num_replicas']} replicas, but "
                     f"{connection.address} has too few servers ({error.description}); set "
@@ -210,10 +211,10 @@ async def create_stream(
         await asyncio.sleep(0.1)
 
 
-async def _create_now(
+async def _try_create(
     connection: Connection, settings: dict[str, Any], region: str
 ) -> dict[str, Any]:
-    """One attempt of `create_stream`."""
+    """Tries once to create a stream; returns its info, or that of an existing one of this name."""
     name = settings["name"]
     try:
         link = await connection.link.live_link()
@@ -230,13 +231,13 @@ async def _create_now(
         raise
 
 
-def _check(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-    """Compares every required setting; one that the server omits is off or zero."""
+def _check_settings(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+    """Raises StreamUnfit unless the stream config that was `found` has all `wanted` settings."""
     name = wanted["name"]
     for field, required in wanted.items():
         if field == "metadata":
             continue
-        value = found.get(field, type(required)())
+        value = found.get(field, type(required)())  # the server omits false, zero and empty ones
         if value != required:
             raise StreamUnfit(_unfit_message(name, field, value, required))
     metadata = found.get("metadata") or {}
@@ -247,6 +248,7 @@ def _check(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
             raise StreamUnfit(
                 _unfit_message(name, f"metadata.{field}", metadata.get(field), required)
             )
+    # The stream must not copy from other streams, or pass on or rename its messages.
     for field in ("mirror", "sources", "republish", "subject_transform", "template_owner"):
         if found.get(field):
             raise StreamUnfit(_unfit_message(name, field, found[field], "unset"))

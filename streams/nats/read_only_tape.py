@@ -84,8 +84,11 @@ class LearnerTape(_ReadOnlyTape):
         self._read_lock = asyncio.Lock()
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
-        """Yields this learner's records after a position without end, whatever `learner` is."""
-        last_known = LastKnownRecord(self.run, self._stream, 0)  # the consumer starts there
+        """Yields the run's events and this learner's own after a position, without end.
+
+        `learner` is ignored: the consumer on the server has fixed filters.
+        """
+        last_known = LastKnownRecord(self.run, self._stream, 0)  # always read from the start
         try:
             async with aclosing(follow(self._follow_consumer, self.check_not_shorter)) as messages:
                 async for message in messages:
@@ -138,11 +141,13 @@ async def follow(
 ) -> AsyncGenerator[StreamMessage]:
     """Yields all records of the consumer from the first on, in order, none twice.
 
-    The stream's first record must match the consumer's filters. Raises ApiError (no such consumer),
+    Each request resets the consumer to the last record that was yielded, which must come again
+    unchanged; at first that is record 1, so it must match the consumer's filters. `on_open` is
+    awaited with that record's sequence after each request. Raises ApiError (no such consumer),
     PermissionDenied, ChainBroken for an altered stream, and TransientError once the link is closed.
     """
     cursor = 0
-    payload = b""
+    payload = b""  # of the record at `cursor`
     while True:
         try:
             link = await consumer.link.live_link(None)
@@ -161,18 +166,21 @@ async def follow(
                         raise altered_error(consumer.stream, cursor, expected, found)
             finally:
                 await link.unsubscribe(queue)
-        except ServerUnreachable:  # a random pause, so that neither incarnation always wins
+        except ServerUnreachable:
+            # An old and a restarted process of one learner may be competing for the consumer.
+            # The pause is random, so that neither always wins.
             await asyncio.sleep(SystemRandom().uniform(0.0, SHARED_CONSUMER_PAUSE_SECONDS_MAX))
 
 
 async def read(consumer: DurableConsumer, after: int, limit: int) -> list[StreamMessage]:
     """Reads the consumer's records after a sequence, up to `after + limit`.
 
-    Raises NoAnswer when another incarnation interferes in every attempt.
+    Raises NoAnswer if another process of the same learner, which shares the consumer, interferes
+    in every attempt.
     """
     for attempt in range(READ_ATTEMPTS):
         try:
-            return await _read(await consumer.link.live_link(), consumer, after, limit)
+            return await _read_once(await consumer.link.live_link(), consumer, after, limit)
         except NoAnswer:
             if attempt + 1 == READ_ATTEMPTS:
                 raise
@@ -180,10 +188,14 @@ async def read(consumer: DurableConsumer, after: int, limit: int) -> list[Stream
     raise AssertionError("unreachable: the last attempt returns or raises")
 
 
-async def _read(
+async def _read_once(
     link: Link, consumer: DurableConsumer, after: int, limit: int
 ) -> list[StreamMessage]:
-    """One attempt of `read`. Raises NoAnswer if another incarnation interferes."""
+    """Resets the consumer, and reads its records after `after` up to `after + limit`.
+
+    Another process of the same learner (an incarnation) may reset the consumer meanwhile. The
+    server's counters in each message show that, and NoAnswer is raised.
+    """
     available = await _reset(link, consumer, after + 1)
     count = min(available, limit)
     found: list[StreamMessage] = []
@@ -196,7 +208,7 @@ async def _read(
             if message is None or _is_status(message.subject, queue):
                 raise NoAnswer(f"{consumer.name} did not deliver the records that it has")
             sequence, delivered, pending = parse_ack_subject(message.reply)
-            # New records can only increase `pending`.
+            # `pending` counts the records still to come. New records can only increase it.
             if delivered != number or pending < available - number:
                 raise NoAnswer(f"another incarnation reads through {consumer.name}")
             if sequence > after + limit:
@@ -229,23 +241,27 @@ async def _request(
     """Asks the consumer for `batch` messages within `seconds`; returns the queue that gets them."""
     subject = f"{link.endpoint.api_prefix}.CONSUMER.MSG.NEXT.{consumer.stream}.{consumer.name}"
     queue = await link.subscribe(f"{link.client.new_inbox()}.*", batch + 1)
-    queue.required_subjects.add(subject.lower())
-    # No heartbeats: with them the server does not report a refusal.
+    queue.required_subjects.add(subject.lower())  # the queue fails if this subject is denied
+    # Ask for no idle heartbeats: with them the server does not report a refused request.
     body = {"batch": batch, "expires": int(seconds * _SECOND)}
-    reply = queue.subject.replace("*", "1")
+    reply = queue.subject.replace("*", "1")  # any subject that the queue's wildcard matches
     await link.publish(Message(subject, json.dumps(body).encode()), reply)
     return queue
 
 
 async def _receive_batch(queue: SubscriptionQueue, first: int) -> AsyncGenerator[StreamMessage]:
-    """Yields the messages of one request until it expires. Raises NoAnswer on a gap."""
+    """Yields the messages of one pull request, from sequence `first` on, until it expires.
+
+    Raises NoAnswer if one is missing, as when another process of the same learner (an incarnation)
+    uses the consumer at the same time.
+    """
     received = 0
     while received < BATCH_MESSAGES:
         message = await queue.take(FOLLOW_SECONDS + READ_SECONDS)
         if message is None:
             raise NoAnswer("the request was lost")
         if _is_status(message.subject, queue):
-            if (message.headers or {}).get("Status") == "408":
+            if (message.headers or {}).get("Status") == "408":  # the request has expired
                 return
             raise NoAnswer("another incarnation's request is waiting")
         sequence, number, _ = parse_ack_subject(message.reply)

@@ -38,6 +38,7 @@ class ReconnectingLink:
     """A link to one address, opened again when it fails. Belongs to one event loop."""
 
     def __init__(self, url: str, name: str) -> None:
+        """Parses the address and reads its key files; `open` connects."""
         self.endpoint = Endpoint.from_url(url)
         self.address = self.endpoint.address.redacted
         self.name = name
@@ -47,14 +48,15 @@ class ReconnectingLink:
         self._reconnect_task: asyncio.Task[None] | None = None
         self._last_error = ""
         self._closed = False
+        # The server to try first. It is random, so that clients spread over a cluster.
         self._server_index = SystemRandom().randrange(len(self.endpoint.address.servers))
 
     async def open(self) -> None:
         """Connects for the first time. Raises ServerUnreachable after a few seconds at most.
 
         Each server is tried once, because one of several may hang. A single server is tried twice,
-        because one stalled attempt uses up the time for retries. The error is a HandshakeCut if any
-        attempt ended in one.
+        because one stalled attempt uses up the time for retries. If any attempt was cut off in its
+        handshake, that HandshakeCut is raised: it shows that a server is there.
         """
         deadline = time.monotonic() + FIRST_CONNECT_SECONDS
         attempts_min = max(2, len(self.endpoint.address.servers))
@@ -64,7 +66,7 @@ class ReconnectingLink:
             try:
                 self._use_link(await self._open_link())
                 break
-            except KeyRefused:  # a reload refuses every client that is in its handshake
+            except KeyRefused:  # a server that reloads its config briefly refuses valid keys too
                 refusals += 1
                 if refusals > RELOAD_RETRIES:
                     raise
@@ -173,11 +175,14 @@ class ReconnectingLink:
             self._ready.set()
 
     async def _keep_connected(self) -> None:
-        """Replaces the link whenever it fails, until `close`, a revoked invitation or a fork."""
+        """Reconnects whenever the link fails, until `close`.
+
+        It gives up only if our invitation was revoked, or a fork has replaced the run.
+        """
         while True:
             link = self._link
             assert link is not None
-            self._last_error = await self._watch(link)
+            self._last_error = await self._ping_until_failed(link)
             link.end(self._last_error)
             await link.close()
             pauses = doubling_pauses(0.02, RECONNECT_PAUSE_SECONDS_MAX)
@@ -201,14 +206,15 @@ class ReconnectingLink:
             sys.stderr.write(f"{error}. Stop this learner before you use a new invitation\n")
         self._last_error = str(error)
 
-    async def _watch(self, link: Link) -> str:
+    async def _ping_until_failed(self, link: Link) -> str:
         """Pings until the link fails; returns the reason."""
         ended = asyncio.create_task(link.ended.wait())
         ping: asyncio.Task[float] | None = None
         try:
             while True:
-                ping = asyncio.create_task(link.client.rtt(3600))
-                # Waits twice, because this process may have been paused.
+                ping = asyncio.create_task(link.client.rtt(3600))  # the time-out is ours, below
+                # If this process was paused, the time may be up with the answer still unread. A
+                # short second wait gives it a chance.
                 for timeout_seconds in (PONG_SECONDS_MAX, 0.2):
                     done, _ = await asyncio.wait(
                         {ping, ended},

@@ -31,10 +31,10 @@ async def is_restoring(connection: Connection, run: str) -> bool:
 
 
 async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
-    """Creates the tape's stream with the mark; returns how many records it already has.
+    """Creates the tape's stream, marked in its metadata as being restored.
 
-    There are some only if an earlier restore was interrupted. Raises StreamExists for a tape that
-    has events but no mark: it is not lost, and stays unchanged.
+    Returns how many records it already has, which is 0 unless an earlier restore was interrupted.
+    Raises StreamExists for a tape that has events but no mark: it is not lost, and stays unchanged.
     """
     settings = _marked_settings(run, replicas)
     name = tape_stream(run)
@@ -54,7 +54,7 @@ async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
 async def end_restore(
     connection: Connection, run: str, regions: Sequence[str], replicas: int
 ) -> None:
-    """Creates the inboxes that are missing and removes the mark, so that the run can continue."""
+    """Ends a restore: creates missing inboxes, and removes the tape's "being restored" mark."""
     await provision_inboxes(connection, run, regions)
     settings = tape_settings(run, replicas)
     await connection.link.api_request(f"STREAM.UPDATE.{settings['name']}", settings, STREAM_SECONDS)
@@ -84,9 +84,10 @@ async def delete_tape(connection: Connection, run: str, archived: int) -> None:
 async def delete_old_inboxes(
     connection: Connection, run: str, cursors: Mapping[str, tuple[str, int]]
 ) -> None:
-    """Deletes inboxes that end before the tape's cursor (inbox id and sequence, by region).
+    """Deletes each inbox that ends before the last of its messages that the tape has recorded.
 
-    They are old copies, and would number new messages like those that were already read.
+    `cursors` has the inbox id and that message's sequence, by region. Such an inbox is an old copy,
+    and would number new messages like those that were already read.
     """
     for region, (inbox_id, sequence) in sorted(cursors.items()):
         name = inbox_stream(run, region)

@@ -66,6 +66,7 @@ class NatsServer:
         lock: IO[str],
         launch: Callable[[int], subprocess.Popen[bytes]],
     ) -> None:
+        """Wraps a started server process. `lock` is the open lock file that reserves its folder."""
         self.folder = folder
         self.pid = process.pid
         self.url = ""
@@ -144,7 +145,7 @@ class NatsServer:
     def _await_ready(self) -> None:
         """Waits until JetStream answers, and sets `url`. Raises TransientError if it does not."""
         deadline = time.monotonic() + START_SECONDS_MAX
-        ports = self.folder / f"nats-server_{self.pid}.ports"
+        ports = self.folder / f"nats-server_{self.pid}.ports"  # the server writes its URLs there
         while True:
             if self._process.poll() is not None:
                 raise TransientError(f"nats-server failed in {self.folder}: {self._log_tail()}")
@@ -163,7 +164,10 @@ class NatsServer:
             time.sleep(0.01)
 
     def _log_tail(self) -> str:
-        """The server's last line. It rejects a configuration on stderr, before it opens its log."""
+        """Why the server did not start: the last line of its stderr, or else of its log.
+
+        It rejects a configuration on stderr, before it opens its log.
+        """
         for name in ("nats-server.err", "nats-server.log"):
             with suppress(OSError, IndexError):
                 line = (self.folder / name).read_text(errors="replace").strip().splitlines()[-1]
@@ -174,7 +178,10 @@ class NatsServer:
 
 
 def find_binary() -> str:
-    """The first nats-server on the PATH that is new enough, else the wheel's beside this Python."""
+    """The path of nats-server: the first on the PATH that is new enough, else the one from pip.
+
+    pip installs it in the folder of this Python. Raises TransientError if there is none.
+    """
     beside = Path(sys.executable).parent
     folders = [folder for folder in os.get_exec_path() if folder and Path(folder) != beside]
     on_path = [path for folder in folders if (path := shutil.which("nats-server", path=folder))]
@@ -198,22 +205,25 @@ def _is_new_enough(binary: str) -> bool:
 
 
 def _choose_port(folder: Path, port: int | None) -> int:
-    """The port to listen on; -1 lets the server choose. A requested port must be free."""
+    """The port to listen on: the requested one, else that of the last start in this folder.
+
+    Either must be free. Without both, the result is -1, which lets the server choose.
+    """
     if port is not None:
         if not 1 <= port <= 65535:
             raise UsageError(f"{port} is not a valid port: choose one from 1 to 65535")
         if not _is_free(port):
             raise UsageError(f"port {port} on {_HOST} is in use: choose another, or free it")
         return port
-    kept = folder / "port"
+    port_file = folder / "port"
     try:
-        port = int(kept.read_text())
+        port = int(port_file.read_text())
     except OSError, ValueError:
         return -1
     if not _is_free(port):
         raise TransientError(
             f"port {port} on {_HOST}, which this NATS server used last, is in use: free it, or "
-            f"delete {kept} to use another port"
+            f"delete {port_file} to use another port"
         )
     return port
 
@@ -322,10 +332,10 @@ def _jetstream_answers(port: int) -> bool:
         deadline = time.monotonic() + PROBE_SECONDS
         while time.monotonic() < deadline and (chunk := server.recv(65536)):
             received += chunk
-            if b'_required":true' in received:
+            if b'_required":true' in received:  # "auth_required" or "tls_required"
                 return True
             if b"account_info_response" in received and b'"memory"' in received:
                 return b'"error"' not in received
-            if b"HMSG" in received or b"-ERR" in received:
+            if b"HMSG" in received or b"-ERR" in received:  # HMSG is the "no responders" status
                 return False
     return False

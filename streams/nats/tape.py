@@ -52,8 +52,9 @@ class JetStreamTape:
         self.run = check_name(run, "run")
         self._link = link
         self._stream = tape_stream(run)
-        self._is_origin = False
-        self._sent: dict[tuple[int, bytes], Envelope] = {}  # the last batch needs no decoding
+        self._is_known_original = False
+        # The last batch by position and digest, so that reading it back needs no decoding.
+        self._sent: dict[tuple[int, bytes], Envelope] = {}
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         """Stores all of the batch or nothing. Only one batch may be in flight at a time.
@@ -65,7 +66,8 @@ class JetStreamTape:
         for earlier, later in itertools.pairwise(batch):
             assert later.position == earlier.position + 1
             assert later.previous == earlier.digest
-        messages = self._messages(batch)
+        messages = self._batch_messages(batch)
+        # Remember the records, so that reading them back needs no decoding.
         self._sent = {(record.position, record.digest): record for record in batch}
         try:
             await self._check_not_mirror()
@@ -113,7 +115,7 @@ class JetStreamTape:
         return records
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
-        """Yields the records after a position without end; with `learner`, only its part.
+        """Yields the records after a position without end; `learner` skips other learners'.
 
         Raises StreamMissing, PermissionDenied and Corrupt.
         """
@@ -135,7 +137,10 @@ class JetStreamTape:
             self._raise_missing(error)
 
     async def check_end(self, last_known: LastKnownRecord) -> None:
-        """Raises ChainBroken if the last record that was read is no longer in the stream."""
+        """Raises ChainBroken if the last record that was read is no longer in the stream.
+
+        It asks several times, since a deposed stream leader may briefly answer with old data.
+        """
         if last_known.position == 0:
             return
         for _ in range(END_CHECKS_MAX):
@@ -147,7 +152,10 @@ class JetStreamTape:
         raise truncated_error(self._stream, last_known.position, await self.last())
 
     async def check_not_shorter(self, position: int) -> None:
-        """Like `check_end`, for clients that may only ask for the stream's length."""
+        """Raises ChainBroken if the stream still ends before `position` after several checks.
+
+        This replaces `check_end` for clients that may only ask for the stream's length.
+        """
         for _ in range(END_CHECKS_MAX):
             found = await self.last()
             if found >= position:
@@ -169,8 +177,8 @@ class JetStreamTape:
             )
         return int(info["state"]["last_seq"])
 
-    def _messages(self, batch: Sequence[Envelope]) -> list[Message]:
-        """One message, or the members of an atomic batch.
+    def _batch_messages(self, batch: Sequence[Envelope]) -> list[Message]:
+        """The NATS messages that append these records, all or none, at exactly their positions.
 
         No Nats-Msg-Id is needed, as the position is unique. Nats-Expected-Last-Msg-Id is never
         sent: a wrong one freezes a replicated stream permanently.
@@ -191,7 +199,7 @@ class JetStreamTape:
         return messages
 
     def _outcome_of(self, error: ApiError) -> AppendOutcome:
-        """The outcome of an append that the server refused. Raises an error that tells none."""
+        """Translates the server's error for an append into an outcome; raises any other error."""
         if error.code == WRONG_LAST_SEQUENCE:
             return AppendRefused(error.description)
         if error.is_full or error.code == STORE_FAILED:
@@ -206,7 +214,10 @@ class JetStreamTape:
 
     async def _check_not_mirror(self) -> None:
         """Raises StreamUnfit if the server has only a mirror of the tape, which lags behind."""
-        if self._is_origin or not (await self._link.live_link(LINK_SECONDS)).client.domain:
+        if self._is_known_original:
+            return
+        link = await self._link.live_link(LINK_SECONDS)
+        if not link.client.domain:  # mirrors exist only where servers have JetStream domains
             return
         info = await self._info()
         if info["config"].get("mirror"):
@@ -214,7 +225,7 @@ class JetStreamTape:
                 f"{self._stream} at {self._link.address} is a mirror of the tape, which cannot be "
                 "written: set here.nats to the hub's servers"
             )
-        self._is_origin = True
+        self._is_known_original = True
 
     async def _check_predecessor(self, first: Envelope) -> None:
         """Raises ChainBroken unless the batch follows the record before it.
@@ -228,7 +239,8 @@ class JetStreamTape:
         found = await self._get_record(position)
         if found is not None:
             last_known.compare(found)
-        elif await self.last() >= position:  # purged, or answered by a deposed leader
+        elif await self.last() >= position:
+            # The record should exist. Either it was deleted, or a deposed stream leader answered.
             await self.check_end(last_known)
 
     async def _info(self) -> dict[str, Any]:

@@ -35,16 +35,17 @@ class WebSocket(WebSocketTransport):
     """
 
     def __init__(self, client: Client, endpoint: Endpoint) -> None:
+        """Installs itself as the client's transport, by patching private parts of nats-py."""
         super().__init__()
         self.refusal: TransientError | None = None
         self._endpoint = endpoint
-        self._session = self._client
+        self._session = self._client  # the aiohttp session that the base class has made
         self._nats = client
         client._transport = self
         vars(client)["_connect_to_server"] = self._connect_to_server
 
     async def _connect_to_server(self, server: Srv) -> None:
-        """In place of the client's method, which would make a transport of its own."""
+        """Connects this transport. It replaces the client's method, which would make a new one."""
         client = self._nats
         seconds = self._nats.options["connect_timeout"]
         if not client._tls_required:
@@ -61,7 +62,11 @@ class WebSocket(WebSocketTransport):
         buffer_size: int,
         connect_timeout: int,
     ) -> None:
-        """Opens the WebSocket, with a guest's secret for the gateway. Raises ConnectionError."""
+        """Opens the WebSocket over TLS, through the HTTPS proxy if one is set.
+
+        With an invitation, it also authenticates to the host's gateway in front of the NATS server.
+        Raises ConnectionError, and leaves a more specific error in `refusal` if there is one.
+        """
         assert isinstance(uri, ParseResult)
         proxy = None if proxy_bypass(uri.netloc) else getproxies().get("https")
         proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy
@@ -92,11 +97,12 @@ class WebSocket(WebSocketTransport):
         server = self._endpoint.address.redacted
         status = error.status if isinstance(error, aiohttp.ClientResponseError) else None
         is_untrusted = isinstance(error, aiohttp.ClientConnectorCertificateError)
-        is_of_server = is_untrusted or isinstance(error, aiohttp.WSServerHandshakeError)
-        if proxy and not is_of_server:
+        has_reached_server = is_untrusted or isinstance(error, aiohttp.WSServerHandshakeError)
+        if proxy and not has_reached_server:
+            _, _, proxy_without_password = proxy.rpartition("@")
+            outcome = f"answers {status}" if status else "does not answer"
             return ServerUnreachable(
-                f"the proxy {proxy.rpartition('@')[2]} "
-                f"{f'answers {status}' if status else 'does not answer'} for {server}: check that "
+                f"the proxy {proxy_without_password} {outcome} for {server}: check that "
                 "the server runs, HTTPS_PROXY and NO_PROXY; many proxies allow only port 443"
             )
         if key is None or key.invitation is None:
