@@ -119,7 +119,7 @@ def read_archive(
     recent = deque[bytes](maxlen=RECORDS_MAX + 1)  # the digests that a later segment can overlap
 
     def digest_at(position: int) -> bytes:
-        return recent[position - chain.position - 1]
+        return recent[position - chain.position - 1]  # negative: -1 is the newest record
 
     for done, (name, fetched) in enumerate(_fetch_ahead(store, run, names), 1):
         if name.first_position > chain.position + 1:
@@ -144,13 +144,14 @@ def read_archive(
 def _fetch_ahead(
     store: BlobStore, run: str, names: Sequence[SegmentName]
 ) -> Iterator[tuple[SegmentName, Future[Segment]]]:
-    """Each name in order, with its segment, while the next ones are being read."""
+    """Yields each name with a future for its segment, while threads already read the next ones."""
     threads = DaemonExecutor(min(FETCH_THREADS, len(names)), "segments")
     ahead: deque[tuple[SegmentName, Future[Segment]]] = deque()
     try:
         for count, name in enumerate(names, 1):
             ahead.append((name, threads.submit(read_segment, store, run, name)))
-            # The window opens gradually, since many readers want only the first record.
+            # Read ahead by half of what was requested so far, up to the limit. It begins with
+            # nothing, since many readers want only the first record.
             if len(ahead) >= min(FETCHED_AHEAD_MAX, (count + 1) / 2):
                 yield ahead.popleft()
         yield from ahead
@@ -178,20 +179,22 @@ class ArchiveReader:
         """The last archived position. An earlier segment may reach further than the newest."""
         last = 0
         for name in reversed(self._names):
-            if name.first_position + RECORDS_MAX - 1 <= last:
+            furthest_possible = name.first_position + RECORDS_MAX - 1
+            if furthest_possible <= last:
                 break
             last = max(last, self._load(name).last)
         return last
 
     def refresh(self) -> None:
-        """Makes the next access list the segments again, unless the newest are still the same."""
+        """Drops the cached list of segments if the store has newer ones, to list them again."""
         first = self._names[-1].first_position if self._names else 1
         known = tuple(name.key for name in self._names if name.first_position == first)
         prefix = prefixes_of(self._run)["archive"]
-        if highest_keys(self._store, prefix, first - 1, searches=False).keys == known:
+        newest = highest_keys(self._store, prefix, floor=first - 1, searches=False)
+        if newest.keys == known:
             return
         for cached in ("last", "_names"):
-            vars(self).pop(cached, None)
+            vars(self).pop(cached, None)  # resets a `cached_property`
 
     def read_all(self) -> Iterator[Envelope]:
         return read_archive(self._store, self._run)
@@ -221,9 +224,10 @@ class ArchiveReader:
 
     def _segment_with(self, position: int) -> Segment:
         """A segment that holds this position. Raises SegmentCorrupt if none does."""
+        # Segments may overlap, so try all that begin at or before the position, latest first.
         count = bisect_right(self._names, position, key=lambda name: name.first_position)
         for name in reversed(self._names[:count]):
-            if name.first_position + RECORDS_MAX <= position:
+            if name.first_position + RECORDS_MAX <= position:  # not even a full one reaches it
                 break
             segment = self._load(name)
             if segment.last >= position:

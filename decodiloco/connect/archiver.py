@@ -66,19 +66,20 @@ class Archiver:
         is_mirror: bool = False,
         poll_seconds: float = ARCHIVE_POLL_SECONDS,
     ) -> None:
+        """`chain` is the end of the archive: the position and digest of its last record."""
         self.chain = chain
         self.event_count = 0
         self.segment_count = 0
         self.is_run_closed = False
         self._tape = tape
         self._store = store
-        # A region's mirror may lag behind the store for any time.
+        # Whether `tape` is a region's copy, which may lag behind the store for any time.
         self._is_mirror = is_mirror
-        # The newest record that was seen. Its digest covers all before it, the archived ones too.
-        self._seen = chain
+        # The tape's end at the last poll. Its digest covers all records, the archived ones too.
+        self._seen_end = chain
         self._clock = asyncio.get_running_loop().time
         self._comparisons = ComparisonSchedule(poll_seconds)
-        self._newest_first = 0  # where the newest known segment begins
+        self._newest_segment_start = 0  # where the newest known segment begins
         # Kept until it is stored, so that every retry uploads the same bytes.
         self._encoded_segment: _EncodedSegment | None = None
         self._log = get_logger("archive")
@@ -95,34 +96,40 @@ class Archiver:
 
         Raises SegmentCorrupt if the newest segment was altered, and as `count_pending` does.
         """
-        newest = await asyncio.to_thread(_newest_near, store, tape.run, await tape.last())
+        newest = await asyncio.to_thread(_find_newest_segment, store, tape.run, await tape.last())
         chain = newest.end if newest else Chain(tape.run)
         archiver = cls(tape, store, chain, is_mirror, poll_seconds)
-        archiver._newest_first = newest.first if newest else 0
-        await archiver.count_pending()
-        if chain.position:
+        archiver._newest_segment_start = newest.first if newest else 0
+        await archiver.count_pending()  # called for its checks of the tape
+        if chain.position:  # the event that closed the run may be among those archived already
             recent = await tape.read(max(0, chain.position - BATCH_MAX))
             archived = [record for record in recent if record.position <= chain.position]
-            archiver._note_closing(archived)
+            archiver._note_if_run_closed(archived)
         return archiver
 
     async def count_pending(self) -> int:
-        """The number of unarchived events.
+        """Reads the tape's end, checks that nothing was lost, and counts the unarchived events.
 
         Raises ChainBroken if a record that was seen or archived is gone or altered, and TapeBehind
         if the store proves events that the tape does not have.
         """
-        if self._is_mirror:  # it may fall back and catch up, while the tape has lost nothing
-            self._seen = self.chain
-        self._seen = await self._read_end()
-        if not self._is_mirror and self._comparisons.is_due(self._seen.position, self._clock()):
+        # A region's copy of the tape may fall back and catch up while the original has lost
+        # nothing. So it only has to reach the end of the archive.
+        if self._is_mirror:
+            self._seen_end = self.chain
+        self._seen_end = await self._read_end()
+        if not self._is_mirror and self._comparisons.is_due(self._seen_end.position, self._clock()):
             await compare_with_store(self._tape, self._store, may_read_archive=True)
-        self._comparisons.note_look(self._seen.position, self._clock())
-        return self._seen.position - self.chain.position
+        self._comparisons.note_look(self._seen_end.position, self._clock())
+        return self._seen_end.position - self.chain.position
 
     async def _read_end(self) -> Chain:
-        """The tape's end, which must continue the newest record that was seen."""
-        seen = self._seen
+        """Reads the position and digest of the tape's last record.
+
+        Raises ChainBroken if the record that was last at the previous poll is altered, or stays
+        missing in several reads.
+        """
+        seen = self._seen_end
         tape = f"the tape of run {self._tape.run}"
         for _ in range(END_READS_MAX):
             last = await self._tape.last()
@@ -148,7 +155,7 @@ class Archiver:
         while self.chain.position < end:
             if self._encoded_segment is None:
                 records = await _next_records(self._tape, self.chain, end)
-                self._note_closing(records)
+                self._note_if_run_closed(records)
                 await self._skip_archived(records)
                 records = _records_after(self.chain, records)
                 if not records:
@@ -161,35 +168,43 @@ class Archiver:
             self._log.info("archived", key=key, to=after.position, bytes=len(payload))
             self.event_count += after.position - self.chain.position
             self.segment_count += 1
-            self._newest_first = self.chain.position + 1
+            self._newest_segment_start = self.chain.position + 1
             self.chain = after
             self._encoded_segment = None
 
     async def _skip_archived(self, records: list[Envelope]) -> None:
-        """Moves past another writer's segments. Raises ChainBroken unless the tape has them."""
+        """Advances `chain`, the archive's known end, past segments that another process has stored.
+
+        `records` are the tape's next ones after `chain`. Raises ChainBroken if the tape differs
+        from those segments.
+        """
         run = self._tape.run
         try:
-            newest = await asyncio.to_thread(newest_segment, self._store, run, self._newest_first)
+            newest = await asyncio.to_thread(
+                newest_segment, self._store, run, self._newest_segment_start
+            )
         except SegmentCorrupt as error:  # an interrupted upload, which its writer may yet repeat
             self._log.warning("archiving the events of a damaged segment again", error=str(error))
             return
         if newest is None or newest.last <= self.chain.position:
             return
-        last = records[: newest.last - self.chain.position][-1]
-        if self._is_mirror and last.position < newest.last:  # it may lack the rest as yet
+        already_archived = records[: newest.last - self.chain.position]
+        last = already_archived[-1]
+        if self._is_mirror and last.position < newest.last:  # a copy may not have the rest yet
             self.chain = _end_at(run, last)
             return
+        # Read on to the end of those segments, to compare the digests there.
         async for record in read_events(self._tape, newest.last, after=last.position):
-            self._note_closing([record])
+            self._note_if_run_closed([record])
             last = record
         if last.digest != newest.end.digest:
             tape = f"the tape of run {run}"
             raise altered_error(tape, last.position, newest.end.digest, last.digest)
-        self._newest_first = newest.first
+        self._newest_segment_start = newest.first
         self.chain = newest.end
-        self._seen = max(self._seen, self.chain, key=lambda chain: chain.position)
+        self._seen_end = max(self._seen_end, self.chain, key=lambda chain: chain.position)
 
-    def _note_closing(self, records: list[Envelope]) -> None:
+    def _note_if_run_closed(self, records: list[Envelope]) -> None:
         self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
 
 
@@ -200,35 +215,44 @@ class ArchiveGuard:
         self._tape = tape
         self._store = store
         self._end = Chain(tape.run)
-        self._newest_first = 0  # where the newest known segment begins
+        self._newest_segment_start = 0  # where the newest known segment begins
         self._lock = asyncio.Lock()
 
     async def cover(self, position: int, last: int) -> None:
-        """If the archive ends before `position`, extends it up to `last`."""
+        """Makes sure that the archive reaches `position`, by storing segments if it does not.
+
+        `last` is the tape's end; the segments are filled up to there. An archiver process may be
+        storing segments at the same time, and those are not written again.
+        """
         async with self._lock:
-            is_far_behind = not self._newest_first or last - self._end.position > RECORDS_MAX
+            # Unless our knowledge of the archive is recent, update it before reading the tape.
+            knows_archive = self._newest_segment_start > 0
+            is_far_behind = not knows_archive or last - self._end.position > RECORDS_MAX
             if self._end.position < position and is_far_behind:
                 await self._skip_archived(last)
             while self._end.position < position:
                 records = await _next_records(self._tape, self._end, last)
-                await self._skip_archived(last)
+                await self._skip_archived(last)  # reading took long, and the archive may have grown
                 records = _records_after(self._end, records)
                 if records and self._end.position < position:
                     key, payload = encode_archive_segment(self._end, records)
                     await asyncio.to_thread(self._store.put, key, [payload])
-                    self._newest_first = records[0].position
+                    self._newest_segment_start = records[0].position
                     self._end = _end_at(self._tape.run, records[-1])
 
     async def _skip_archived(self, last: int) -> None:
-        """Moves past the segments that another writer has stored. `last` is the tape's end."""
+        """Advances the archive's known end past the segments that another process has stored.
+
+        `last` is the tape's end, near which the search begins while no segment is known.
+        """
         store = self._store
         run = self._tape.run
-        if self._newest_first:
-            newest = await asyncio.to_thread(newest_segment, store, run, self._newest_first)
+        if self._newest_segment_start:
+            newest = await asyncio.to_thread(newest_segment, store, run, self._newest_segment_start)
         else:
-            newest = await asyncio.to_thread(_newest_near, store, run, last)
+            newest = await asyncio.to_thread(_find_newest_segment, store, run, last)
         if newest is not None and newest.last > self._end.position:
-            self._newest_first = newest.first
+            self._newest_segment_start = newest.first
             self._end = newest.end
 
 
@@ -246,7 +270,7 @@ def _end_at(run: str, record: Envelope) -> Chain:
     return Chain(run, record.position, record.digest)
 
 
-def _newest_near(store: BlobStore, run: str, last: int) -> Segment | None:
+def _find_newest_segment(store: BlobStore, run: str, last: int) -> Segment | None:
     """The newest segment. It is sought near the tape's end first, which takes few requests."""
     if last > RECORDS_MAX and (near := newest_segment(store, run, last - RECORDS_MAX)):
         return near
@@ -284,7 +308,7 @@ async def _archive_until_closed(
     clock = asyncio.get_running_loop().time
     pending_since: float | None = None  # when the oldest pending event was first seen
     active_at = clock()
-    waits = Waits("archive")
+    waits = Waits("archive")  # logs when an outage begins and ends
     denial = DenialLimit(clock, ARCHIVE_DENIED_SECONDS_MAX)
     while not stop.is_set():
         try:
@@ -298,7 +322,7 @@ async def _archive_until_closed(
                 await archiver.archive_pending(pending)
                 pending_since = None
         except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
-            denial.check(error)
+            denial.check(error)  # raises if the store has denied access for too long
             waits.begin("tape" if isinstance(error, ServerUnreachable) else "store", str(error))
         else:
             denial.reset()
@@ -307,7 +331,8 @@ async def _archive_until_closed(
         if archiver.is_run_closed and is_idle:
             return
         with suppress(TimeoutError):
-            # Without a first segment, the run could not be restored at all.
+            # Poll at the default rate until the first segment is stored: without one, the run
+            # could not be restored at all.
             is_begun = archiver.chain.position > 0
             async with asyncio.timeout(poll_seconds if is_begun else ARCHIVE_POLL_SECONDS):
                 await stop.wait()

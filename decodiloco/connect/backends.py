@@ -67,7 +67,10 @@ def run_folder_name(run: str, opened_digest: bytes) -> str:
 
 
 def cache_folder(disk: str | None) -> Path:
-    """`disk`, else decodiloco/ in the user's cache folder, or in TMPDIR without a home."""
+    """The folder for local files: `disk` if given, else decodiloco/ in the user's cache folder.
+
+    For a user without a home, it is in the temporary folder.
+    """
     if disk:
         return Path(os.path.expanduser(disk)).absolute()  # noqa: PTH111  # never raises
     caches = (os.environ.get("XDG_CACHE_HOME", ""), os.path.expanduser("~/.cache"))  # noqa: PTH111
@@ -162,7 +165,11 @@ async def open_backends(config: Config, name: str) -> Backends:
 async def role_backends(
     config: Config, name: str, given: Backends | None = None
 ) -> AsyncIterator[Backends]:
-    """The `given` backends, or new ones for the block, which is a role's whole work."""
+    """Yields the connections to NATS and the store for the whole work of a process.
+
+    Unless they are `given`, they are opened here and closed at the end. An exception group from the
+    block is reduced to its first error.
+    """
     async with nullcontext(given) if given else await open_backends(config, name) as backends:
         try:
             yield backends

@@ -87,7 +87,7 @@ def with_checksum(body: bytes) -> bytes:
 
 
 def decode_saved[T](payload: bytes, kind: type[T]) -> T:
-    """The content of a file. Raises Unreadable."""
+    """Decodes a cache file, which is MAGIC, a digest and msgpack, as `kind`. Raises Unreadable."""
     if not payload.startswith(MAGIC):
         raise Unreadable("it was not written by this release")
     body = memoryview(payload)[len(MAGIC) + blake3.digest_size :]

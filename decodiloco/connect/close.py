@@ -30,6 +30,7 @@ async def close_run(address: RunAddress) -> str:
             status = _closing_status(envelope.event, envelope.position) or status
         if status is not None:
             return f"run {address.run}: {status} already"
+        # Sender, incarnation and sequence number: the first message of a new process.
         message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
         status = await send_and_wait(connection, message, _closing_status, last)
         return f"run {address.run}: {status}"

@@ -39,9 +39,10 @@ def invitation_of(config: Config) -> Invitation | None:
 
 
 def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config:
-    """The config with the run that the host serves; at once for a machine that is no guest.
+    """Waits until the host that invited this machine answers; returns the config with its run.
 
-    Raises ServerUnreachable after `seconds_max`.
+    The run's name changes if the host has replaced the run by a fork. A machine without an
+    invitation does not wait. Raises ServerUnreachable after `seconds_max`.
     """
     began_seconds = time.monotonic()
     logged_seconds = -math.inf
@@ -68,7 +69,9 @@ def stay[Result](
 ) -> Result:
     """Calls `train`. A guest calls it again after an outage of its host, or a fork of the run.
 
-    If the host still serves the same run, only outages are retried, REJOINS_MAX times in a row.
+    A guest is a machine that joined with an invitation. If its host is away or serves another run,
+    it waits for the host and starts over. If the host still serves the same run, only the errors in
+    OUTAGES are retried, REJOINS_MAX times in a row.
     """
     rejoins = 0
     while True:
@@ -78,26 +81,27 @@ def stay[Result](
         try:
             return train(config)
         except (TransientError, BlobMissing) as error:
+            # Do not rejoin if a newer process has replaced this learner, or a rank has failed.
             if invitation_of(config) is None or isinstance(error, LifeEnded | RankFailed):
                 raise
-            is_unchanged = False
+            serves_same_run = False
             with suppress(ServerUnreachable):
-                is_unchanged = _served_run(config) == config.run.name
+                serves_same_run = _served_run(config) == config.run.name
             is_in_a_row = time.monotonic() - began_seconds < REJOINS_RESET_SECONDS
-            rejoins = rejoins + 1 if is_unchanged and is_in_a_row else 0
+            rejoins = rejoins + 1 if serves_same_run and is_in_a_row else 0
             may_retry = isinstance(error, OUTAGES) and rejoins <= REJOINS_MAX
-            if is_unchanged and not may_retry:
+            if serves_same_run and not may_retry:
                 raise
             on_rejoin()
             if not isinstance(error, RunForked):  # a fork was logged when it was followed
                 get_logger("guest").info("rejoining", reason=str(error))
-        gc.collect()  # the model that `train` built
+        gc.collect()  # frees the model that `train` built, before it builds another
 
 
 async def check_invitation(config: Config, learner: str) -> None:
     """Connects once, and raises only InvitationRevoked: any other failure may pass by itself."""
     try:
-        connection = await connect_role(config.here.nats_endpoint, learner, 0)
+        connection = await connect_role(config.here.nats_endpoint, learner, seconds_max=0)
         await connection.close()
     except TransientError as error:
         if isinstance(error, InvitationRevoked):

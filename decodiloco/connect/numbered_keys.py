@@ -35,17 +35,20 @@ def number_of(key: str, prefix: str) -> int:
 def highest_keys(
     store: BlobStore, prefix: str, floor: int, ignored: Collection[str] = (), searches: bool = True
 ) -> NumberedKeys:
-    """The keys with the highest number above `floor`.
+    """Finds the keys `PREFIX/NUMBER-DIGEST` with the highest number above `floor`.
 
-    Lists two pages if there is none. Otherwise it doubles and bisects, and returns the highest
-    seen after SEARCH_STEPS_MAX steps of at most four pages. Without `searches` it returns the
-    highest of the first two pages.
+    It lists only a few short pages, two if there is no such key. Otherwise it doubles its guess
+    until that is too high and then bisects, for at most SEARCH_STEPS_MAX steps of four pages.
+    Without `searches` it returns the highest of the first two pages.
     """
     page_keys = PAGE_KEYS + len(ignored)  # ignored keys must not fill a page
 
     def above(number: int) -> NumberedKeys:
         """The highest keys above `number` in the two pages where the next ones would sort."""
-        listed = store.keys_after(prefix, str(10 ** len(str(number))), page_keys)
+        # Keys sort as text. A higher number sorts soon after this one or, if it has more digits,
+        # after the next power of ten.
+        next_power_of_ten = 10 ** len(str(number))
+        listed = store.keys_after(prefix, str(next_power_of_ten), page_keys)
         listed += store.keys_after(prefix, str(number), page_keys)
         numbers = {key: number_of(key, prefix) for key in listed if key not in ignored}
         highest = max(numbers.values(), default=0)
@@ -63,6 +66,6 @@ def highest_keys(
             break
         guess = (higher.number + ceiling) // 2 if ceiling > higher.number else 2 * higher.number
         best = max(higher, above(guess))
-        if best == higher:
+        if best == higher:  # there is nothing above the guess
             ceiling = guess
     return best

@@ -65,19 +65,19 @@ async def retry_denied[T](call: Callable[[], Awaitable[T]], log: Any) -> T:
         try:
             return await call()
         except StoreDenied as error:
-            denials.record(error)
+            denials.record(error)  # raises when the time is up
         await asyncio.sleep(START_DENIED_RETRY_SECONDS)
 
 
 def retry_denied_blocking[T](call: Callable[[], T], log: Any, host: Host = REAL_HOST) -> T:
-    """`retry_denied` for a thread that runs no event loop."""
+    """Repeats a blocking call while the store denies access, for a short time, as at a start."""
     denials = _StartDenials(host.monotonic, log)
     while True:
         try:
             return call()
         except StoreDenied as error:
-            denials.record(error)
-        host.wait(Future(), START_DENIED_RETRY_SECONDS)
+            denials.record(error)  # raises when the time is up
+        host.wait(Future(), START_DENIED_RETRY_SECONDS)  # sleeps: this future never completes
 
 
 async def retry_unreachable[T](call: Callable[[], Awaitable[T]], log: Any, seconds_max: float) -> T:

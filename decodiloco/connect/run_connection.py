@@ -78,9 +78,10 @@ class RunConnection:
 
 
 def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
-    """Parse the RUN argument of both programs. Raises UsageError if it does not refer to a run.
+    """Parses a command's RUN argument: a run folder, a run.toml or nats://host:port/run.
 
-    No server is contacted. `replay.tape.source` adds the fallbacks: tape file, then archive.
+    Raises UsageError if it does not refer to a run. No server is contacted. `replay.tape.source`
+    adds the fallbacks: tape file, then archive.
     """
     if "://" in location:
         url, run = parse_run_address(location)
@@ -98,8 +99,11 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
     recorded = toml.parent if _is_file(toml.parent / "run.tape") else None
     nats = toml.parent / "nats"
     own_key = "access/operator.nk"
-    if (here.nats_key or "").endswith(f"/{own_key}") and not _is_file(Path(here.nats_key or "")):
-        key = toml.parent / own_key  # the folder of `up --listen` was moved, or copied without it
+    configured_key = here.nats_key or ""
+    if configured_key.endswith(f"/{own_key}") and not _is_file(Path(configured_key)):
+        # `up --listen` wrote the key into the run's folder, which has since been moved or copied.
+        # Use the key at its new place, or none if the copy lacks it.
+        key = toml.parent / own_key
         here = here.model_copy(update={"nats_key": str(key) if _is_file(key) else None})
     return RunAddress(
         here.nats_endpoint,
@@ -121,9 +125,10 @@ def _is_file(path: Path) -> bool:
 
 
 def check_reader_key(url: str, needs_all: bool = False) -> None:
-    """Raises UsageError if the address has a key to which a healthy run would look broken.
+    """Raises UsageError if the address names a key whose role may read only a part of the run.
 
-    `needs_all` is for a command that also reads heartbeats, or all kinds of blobs.
+    With such a key, a healthy run would look broken. `needs_all` is for a command that also reads
+    heartbeats, or all kinds of blobs.
     """
     from streams.nats.endpoint import Endpoint  # keys are read only where they are used
 
@@ -139,7 +144,11 @@ def check_reader_key(url: str, needs_all: bool = False) -> None:
 
 
 def check_reader(address: RunAddress, needs_all: bool = False) -> None:
-    """Raises for what shows without a connection: a stopped server, or an unfit key."""
+    """Checks before connecting that the run can be read at this address.
+
+    Raises ServerUnreachable if the run folder's own server is stopped or has never run, and
+    UsageError for a key that may not read enough; see `check_reader_key` for `needs_all`.
+    """
     if address.nats_folder and address.is_stopped():  # its port may be another server's by now
         folder = address.nats_folder.parent
         up = f"decodiloco up {quote(str(folder))}{command_suffix(folder)}"
@@ -199,7 +208,10 @@ async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[En
 
 
 async def read_run_opening(store: BlobStore, address: RunAddress, opened: RunOpened) -> Opening:
-    """Read the opening; an error says so if the store's address came from the tape."""
+    """Reads the blob with the run's settings and layout.
+
+    If the store's address was taken from the tape, an error also says how to name another.
+    """
     try:
         return await asyncio.to_thread(read_opening, store, opened)
     except (BlobMissing, StoreDenied, StoreUnreachable) as error:

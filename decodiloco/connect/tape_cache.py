@@ -57,7 +57,10 @@ class TapeCache[T]:
         self._size_bytes = 0
 
     async def resume(self, tape: Tape, in_thread: InThread = asyncio.to_thread) -> Folded[T] | None:
-        """The file's content, if it is of this tape."""
+        """Loads the state that an earlier process saved; None unless it comes from this tape.
+
+        The tape must have a record with the saved digest at the saved position.
+        """
         saved = await in_thread(self.load)
         if saved is None:
             return None
@@ -71,7 +74,10 @@ class TapeCache[T]:
         return self.file.read(self._decode)
 
     def confirm(self, saved: Folded[T] | None, record: Envelope | None) -> Folded[T] | None:
-        """`saved`, if the tape has this record at its position."""
+        """Returns the saved state if it belongs to this tape; otherwise deletes its file.
+
+        `record` is what the tape has at the saved position. Its digest must be the saved one.
+        """
         if saved is None:
             return None
         if record is None or record.digest != saved.digest:

@@ -51,16 +51,21 @@ async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
 
 
 async def compare_with_store(tape: Tape, store: BlobStore, may_read_archive: bool) -> int:
-    """Does the work of `check_tape` for a tape that is no mirror."""
+    """Raises TapeLost or TapeBehind if blobs in the store prove events that the tape lacks.
+
+    Returns the tape's last position, or 0 for a run that was never created.
+    """
     if not await last_position(tape):
         key = await asyncio.to_thread(key_after_opening, store, tape.run)
         if key is None:
             return 0
-        if await _end_behind(tape, Evidence(1, 0, 0)):
+        # That blob proves the first event. The tape is lost if it stays empty.
+        if await _end_behind(tape, Evidence(position=1, round=0, archived=0)):
             raise await asyncio.to_thread(_lost_error, store, tape.run, key, may_read_archive)
-    await read_existing(tape, 0, 1)
+    await read_existing(tape, 0, 1)  # raises ChainBroken if the first record is gone
     end = await read_end(tape)
     find = partial(find_evidence, store, tape.run, end, may_read_archive)
+    # Any proof will do here. Only the error's text needs the full search for the latest one.
     evidence = await asyncio.to_thread(find, searches=False)
     if evidence.is_beyond(end):
         behind = await _end_behind(tape, evidence)
@@ -78,7 +83,11 @@ async def last_position(tape: Tape) -> int:
 
 
 async def read_end(tape: Tape) -> TapeEnd:
-    """The tape's last position and round. Reads back to a RoundOpened, which all roles see."""
+    """The tape's last position and the last round that was opened on it.
+
+    It reads backwards to a RoundOpened event, which all roles may see. The round is 0 if there is
+    none, and None if READS_MAX reads do not reach one.
+    """
     stop = last = await last_position(tape)
     for reads in range(READS_MAX):
         if not stop:
@@ -92,9 +101,10 @@ async def read_end(tape: Tape) -> TapeEnd:
 
 
 async def _end_behind(tape: Tape, evidence: Evidence) -> TapeEnd | None:
-    """Reads the tape's end a few times. Returns it if it stays behind the evidence, else None.
+    """Returns the tape's end if it stays before what the store proves in several reads, else None.
 
-    A live tape that is read after the store is never behind.
+    `evidence` was collected before these reads, so the tape of a healthy run has reached it, even
+    if the run is still growing.
     """
     for attempt in range(RECHECKS):
         if attempt:
@@ -119,7 +129,7 @@ def _behind_error(store: BlobStore, run: str, end: TapeEnd, evidence: Evidence) 
 
 def _lost_error(store: BlobStore, run: str, key: str, may_read: bool) -> TapeLost:
     """The error for a run with blobs, such as `key`, but no tape."""
-    evidence = find_evidence(store, run, TapeEnd(0, 0), may_read)
+    evidence = find_evidence(store, run, TapeEnd(position=0, round=0), may_read)
     proof = f"the run reached {evidence}" if str(evidence) else f"blob {key}"
     if evidence.archived:
         found = (
@@ -159,7 +169,11 @@ class ComparisonSchedule:
         return has_gap or last < self._last or stands_still
 
     def note_look(self, last: int, now_seconds: float) -> None:
-        """Notes the tape's end. Call it after each look, unless a due comparison has failed."""
+        """Records the tape's last position, and schedules its next comparison with the store.
+
+        A tape that stands still is compared after TAPE_STILL_SECONDS, then at doubling intervals.
+        Call this after each poll of the tape, unless a due comparison has failed.
+        """
         if last != self._last:
             self._moved_at = now_seconds
             self._due_at = now_seconds + TAPE_STILL_SECONDS
@@ -176,17 +190,19 @@ class TapeWatch:
     It may have missed all events after a backup, and then finds its own last record in the old
     copy.
 
-    Create it after a check. `listened_seconds` is the time since the last gap in heartbeats.
+    Create it after a check.
     """
 
     def __init__(
         self, backends: Backends, times: TimesConfig, listened_seconds: Callable[[], float]
     ) -> None:
+        """`listened_seconds` tells for how long the syncer has heard heartbeats without a gap."""
         self._backends = backends
         self._times = times
         self._listened_seconds = listened_seconds
         self._clock = asyncio.get_running_loop().time
-        # The wait for the first heartbeat is no gap.
+        # When the tape was last compared with the store; a gap after that needs a new comparison.
+        # It starts in the future, so that the wait for the first heartbeat does not count as a gap.
         self._checked_at = self._clock() + own_heartbeat_seconds_max(times)
         self._is_failing = False
 
@@ -205,12 +221,15 @@ class TapeWatch:
                 await self._check()
 
     async def _check(self) -> None:
-        """Compares once. After a transient failure, the check stays due."""
+        """Checks that the tape has all events that the store proves, and notes when it did.
+
+        If NATS or the store fails, no time is noted, so the check is repeated.
+        """
         began = self._clock()
         try:
             await check_tape(self._backends, may_read_archive=True)
         except ServerUnreachable:
-            return  # nothing can be written either
+            return  # no warning: without NATS the syncer cannot write to a wrong tape either
         except (StoreUnreachable, StoreDenied) as error:
             if not self._is_failing:
                 log = self._backends.host.logger("syncer")

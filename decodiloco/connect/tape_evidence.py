@@ -58,7 +58,10 @@ class Evidence:
 
 
 def key_after_opening(store: BlobStore, run: str) -> str | None:
-    """A key that proves that the run was created. An interrupted `open` leaves none."""
+    """The key of any blob that is only written once the run exists; None if there is none.
+
+    The blobs that an interrupted `decodiloco open` leaves behind do not count.
+    """
     prefixes = prefixes_of(run)
     for kind in KINDS_AFTER_OPENING:
         is_checkpoint = kind == "checkpoint"
@@ -74,9 +77,12 @@ def key_after_opening(store: BlobStore, run: str) -> str | None:
 def find_evidence(
     store: BlobStore, run: str, end: TapeEnd, may_read: bool, searches: bool = True
 ) -> Evidence:
-    """What the store proves beyond `end`, apart from what a recovery has given up.
+    """Finds how far beyond the tape's `end` the run got, according to the blobs in the store.
 
-    Every role may list keys. With `may_read`, the newest segment and recovery note are read too.
+    Snapshots and archive segments prove positions, and merge reports prove rounds. Blobs of events
+    that an operator has given up in a recovery do not count; the recovery's note lists them.
+
+    Every role may list keys. With `may_read`, the newest segment and that note are read too.
     Without `searches`, any later round will do: a search would chase the end of a live run.
     """
     prefixes = prefixes_of(run)
@@ -86,7 +92,7 @@ def find_evidence(
     given_up: Collection[str] = ()
     if note.snapshot > position or note.round > round_:
         given_up = read_given_up_keys(store, note) if may_read else ()
-        if not given_up:  # lost and new blobs cannot be told apart
+        if not given_up:  # without the list, only blobs beyond all that were given up count
             position = max(position, note.snapshot)
             round_ = max(round_, note.round)
     snapshot = highest_keys(store, prefixes["snapshot"], position, given_up).number
@@ -94,12 +100,15 @@ def find_evidence(
     if end.round is not None:
         merged = highest_keys(store, prefixes["report"], round_, given_up, searches).number
     archived = _archive_end(store, run, end.position, may_read)
+    # A recovery that resumed at a position proves that position too.
     resumed = note.position if note.position > end.position else 0
     return Evidence(max(snapshot, archived, resumed), merged, archived)
 
 
 def _archive_end(store: BlobStore, run: str, position: int, may_read: bool) -> int:
     """The last archived position if it is after `position`, otherwise 0."""
+    # A key gives only a segment's first position. If we may read the segment, also consider one
+    # that begins before `position`, since it may end after it.
     floor = max(0, position - RECORDS_MAX) if may_read else position
     newest = highest_keys(store, prefixes_of(run)["archive"], floor)
     last = newest.number
@@ -138,7 +147,10 @@ def newest_note(store: BlobStore, run: str) -> RecoveryNote:
 
 
 def read_given_up_keys(store: BlobStore, note: RecoveryNote) -> frozenset[str]:
-    """The keys in a note; none if these credentials may not read it. Raises BlobCorrupt."""
+    """The keys of the blobs whose events a recovery has given up, as its note lists them.
+
+    The result is empty if these credentials may not read the note. Raises BlobCorrupt.
+    """
     try:
         payload = bytes(store.read(note.key, 0, store.size(note.key) or 0))
     except StoreDenied:
@@ -152,10 +164,15 @@ def read_given_up_keys(store: BlobStore, note: RecoveryNote) -> frozenset[str]:
 
 
 def write_note(store: BlobStore, run: str, position: int, round_: int) -> None:
-    """Stores a recovery note with all snapshots after a position and reports after a round."""
+    """Records in the store that a recovery gives up all events after this position and round.
+
+    The note lists their snapshots and merge reports, which would otherwise prove at every start
+    that the tape is an old copy. A run's first note is only written if there are any.
+    """
     prefixes = prefixes_of(run)
     before = newest_note(store, run)
     keys: list[str] = []
+    # The key holds the note's number and position, then the highest lost snapshot and round.
     numbers = [before.number + 1, position]
     for prefix, floor in ((prefixes["snapshot"], position), (prefixes["report"], round_)):
         lost = [key for key in store.keys(prefix) if number_of(key, prefix) > floor]

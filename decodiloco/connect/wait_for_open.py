@@ -51,34 +51,41 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
     logged_at = -math.inf
     async with await connect_role(address.nats, role, seconds_max) as connection:
         while True:
-            is_due = clock() - logged_at >= OPEN_LOG_SECONDS
+            is_log_due = clock() - logged_at >= OPEN_LOG_SECONDS
             waited = clock() - began
             try:
-                reason = await _why_not_open(connection, address, is_due or waited >= seconds_max)
+                asks_store = is_log_due or waited >= seconds_max
+                reason = await _why_not_open(connection, address, asks_store)
             except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
                 is_first_attempt = logged_at < began
                 if isinstance(error, NoResponders) and is_first_attempt:
                     raise  # the server has no JetStream
-                reason = str(error)  # a server restarts; a new cluster has no leader, or no bucket
+                reason = str(error)  # keep waiting: the servers may be starting too
             if not reason:
                 break
             if waited >= seconds_max:
                 raise StreamMissing(f"{reason} (waited {waited:.0f} s; see --wait-for-open)")
-            if is_due:
+            if is_log_due:
                 logged_at = clock()
                 left = round(seconds_max - waited, 0)
                 log.info("waiting for the run to be created", seconds_left=left, reason=reason)
             await asyncio.sleep(OPEN_POLL_SECONDS)
+        # These roles do not check by themselves that the tape is not an old copy.
         if role in CHECKED_ROLES and address.store is not None:
             async with _backends_of(connection, address) as backends:
                 check = partial(retry_denied, partial(check_tape, backends), log)
                 await retry_unreachable(check, log, seconds_max)
-    if logged_at >= began:
+    has_waited = logged_at >= began
+    if has_waited:
         log.info("the run was created", waited_seconds=round(waited, 1))
 
 
 async def _why_not_open(connection: Connection, address: RunAddress, asks_store: bool) -> str:
-    """Why the run is not open yet, or "" if it is. With `asks_store`, a lost tape raises."""
+    """Why the run does not exist yet, or "" if it does.
+
+    With `asks_store`, an empty tape is compared with the store, which raises TapeLost if the run
+    did exist. A merger may not read the tape, so it looks for the run's settings in the store.
+    """
     run = address.run
     identity = connection.identity
     tape = connection.tape(run)
@@ -86,7 +93,7 @@ async def _why_not_open(connection: Connection, address: RunAddress, asks_store:
     if may_read_tape and await last_position(tape):
         try:
             await read_existing(tape, 0, 1)
-        except StreamMissing as error:  # a learner's consumers are created after the opening
+        except StreamMissing as error:  # a learner's consumers are created after the run
             return str(error)
         return ""
     if address.store is not None and (asks_store or not may_read_tape):

@@ -17,7 +17,10 @@ class Waits:
         self._logged_kinds: dict[str, set[str]] = {}
 
     def begin(self, what: str, why: str, job: str = "") -> None:
-        """Records that a job waits for `what`: the store, the tape or the inbox."""
+        """Records that a job waits for `what`: the store, the tape or the inbox.
+
+        `why` is the error's text. Each kind of cause is logged only once while the wait lasts.
+        """
         self._by_job[job] = what, why
         kind = kind_of_wait(what, why)
         logged = self._logged_kinds.setdefault(what, set())
