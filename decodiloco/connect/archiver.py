@@ -150,7 +150,11 @@ class Archiver:
         raise truncated_error(tape, seen.position, last)
 
     async def archive_pending(self, pending: int) -> None:
-        """Archive the next `pending` events, one segment at a time."""
+        """Archives the next `pending` events, one segment at a time.
+
+        `chain` is the archive's end. It skips what another process has archived meanwhile. Each
+        segment is kept until its upload succeeds, so that the next call retries the same bytes.
+        """
         end = self.chain.position + pending
         while self.chain.position < end:
             if self._encoded_segment is None:

@@ -39,7 +39,7 @@ async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
     """Raises TapeBehind or TapeLost if the store proves events that the tape does not have.
 
     Raises ChainBroken if the tape has lost its beginning. A run that was never created passes. So
-    does a region's mirror, which may lag for any time: the syncers check the tape itself.
+    does a region's copy of the tape, which may lag for any time: the syncers check the original.
     Returns the last position that was compared, or 0.
     """
     if backends.connections:

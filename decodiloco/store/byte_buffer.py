@@ -74,7 +74,7 @@ class TensorPool(MemoryPool):
     WASTE_MAX = 0.0  # the fraction by which a reused block may be too large
 
     def _reuse(self, nbytes: int) -> Bytes:
-        """The oldest free block that fits, or else a new one."""
+        """The oldest free block that is large enough and wastes little, or else a new one."""
         for _ in range(len(self._free)):
             with suppress(IndexError):  # another thread has taken it
                 block = self._free.pop(0)

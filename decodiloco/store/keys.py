@@ -71,7 +71,7 @@ class DeltaOrigin(NamedTuple):
 
 
 def origin_of_delta(run: str, key: str) -> DeltaOrigin | None:
-    """The inverse of `delta_key`; None for any other key."""
+    """Reads from a delta's key which learner wrote it, and when; None for any other key."""
     found = re.fullmatch(r"([^/]+)/delta/([^/]+)/(\d+)/f(\d+)-(\d+)-[0-9a-f]{16}", key)
     if found is None:
         return None
@@ -216,7 +216,11 @@ def blobs_made_by(run: str, merge: FragmentMerged) -> dict[str, tuple[str, Manif
 def state_blobs(
     run: str, fragment: int, version: int, manifests: Iterable[Manifest | None]
 ) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of parameters, momentum and residual, as far as they are given."""
+    """Key and manifest of each blob that holds the state of a fragment's version.
+
+    `manifests` are those of its parameters, its outer momentum and its compression residual, in
+    this order. One that is None is left out.
+    """
     keyed = zip((global_key, outer_key, residual_key), manifests, strict=True)
     return tuple(
         (key_of(run, fragment, version, manifest), manifest)

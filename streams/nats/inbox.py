@@ -121,7 +121,7 @@ class JetStreamInbox:
             except NoResponders:
                 first_link = None  # the server has answered, so that hint does not apply
                 with suppress(ServerUnreachable):
-                    await self.inbox_id()  # raises StreamMissing if that is why
+                    await self.inbox_id()  # raises StreamMissing if the stream does not exist
             except ServerUnreachable:
                 pass
             if loop.time() > deadline:

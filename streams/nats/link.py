@@ -270,7 +270,7 @@ class Link:
             del self._pending_requests[token]
             if future.done() and not future.cancelled():
                 future.exception()  # mark it as retrieved, also if a publish failed first
-        if not reply.data and (reply.headers or {}).get("Status") == "503":
+        if not reply.data and (reply.headers or {}).get("Status") == "503":  # "no responders"
             raise NoResponders(f"nothing listens on {last.subject}")
         return reply
 

@@ -76,7 +76,11 @@ async def provision_mirrors(connection: Connection, run: str, regions: Sequence[
 async def _ensure_mirror(
     connection: Connection, run: str, region: str, wanted: dict[str, Any]
 ) -> None:
-    """Creates a region's mirror if it is missing or copies a lost tape; else checks it."""
+    """Makes sure that a region has a copy of the current tape, with the `wanted` settings.
+
+    It creates a missing one, and replaces the copy of a lost tape. Raises StreamUnfit for a stream
+    of that name with other settings.
+    """
     name = wanted["name"]
     link = connection.link
     try:
@@ -141,7 +145,7 @@ async def _await_contact(connection: Connection, name: str, region: str) -> None
     deadline = loop.time() + STREAM_SECONDS
     while True:
         info = await connection.link.idempotent_request(f"STREAM.INFO.{name}", region=region)
-        has_contact = int(info["mirror"].get("active", -1)) >= 0  # the time since the last one
+        has_contact = int(info["mirror"].get("active", -1)) >= 0  # else it never had any
         if has_contact:
             return
         if loop.time() > deadline:

@@ -64,7 +64,7 @@ class PolledTape(_ReadOnlyTape):
             try:
                 records = await self.read(last_known.position)
                 if not records:
-                    await self.check_end(last_known)
+                    await self.check_end(last_known)  # raises if the tape has lost records
             except ServerUnreachable:  # the link reconnects by itself
                 records = []
             for record in records:
@@ -101,7 +101,7 @@ class LearnerTape(_ReadOnlyTape):
             self._raise_no_consumer(error)
 
     async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
-        """The learner's part of the records after a position, up to `after + limit`."""
+        """The run's events and this learner's own after a position, up to `after + limit`."""
         assert limit >= 1
         try:
             async with self._read_lock:

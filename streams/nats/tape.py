@@ -53,8 +53,7 @@ class JetStreamTape:
         self._link = link
         self._stream = tape_stream(run)
         self._is_known_original = False
-        # The last batch by position and digest, so that reading it back needs no decoding.
-        self._sent: dict[tuple[int, bytes], Envelope] = {}
+        self._sent: dict[tuple[int, bytes], Envelope] = {}  # the last batch, by position and digest
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         """Stores all of the batch or nothing. Only one batch may be in flight at a time.
@@ -77,7 +76,7 @@ class JetStreamTape:
             answer = parse_api_reply(self._stream, reply)
         except NoResponders as error:
             with suppress(ServerUnreachable):
-                await self.last()  # raises StreamMissing if that is why
+                await self.last()  # raises StreamMissing if nobody answered for lack of a stream
             return AppendUnknown(str(error))
         except ServerUnreachable as error:
             return AppendUnknown(str(error))

@@ -72,13 +72,14 @@ class CloudStore(ABC):
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> blobs.Part:
         """Reads a range. If that fails, the blob's size tells which error to raise."""
+        # Raised at the end, unless the blob turns out to be missing or too short.
         failure = StoreUnreachable(f"blob {key} of {self.url}: another range was returned")
         try:
             if start < stop:
                 data = self._call(key, self._files.cat_file, start, stop)
                 if data and len(data) == stop - start:
                     return bytes(data)
-        except StoreUnreachable as error:  # each service has its own for a range beyond the end
+        except StoreUnreachable as error:  # also for a range beyond the blob's end
             failure = error
         if (stored_bytes := self.size(key)) is None:
             raise BlobMissing(f"blob {key} is not in {self.url}")
@@ -318,7 +319,7 @@ class AzureStore(CloudStore):
         blob = self._files.service_client.get_blob_client(container, name)
 
         def send(start: int, stop: int) -> str:
-            block = secrets.token_hex(16)  # a blob's ids must be equally long, also adlfs's
+            block = secrets.token_hex(16)  # as long as adlfs's ids: Azure needs equal lengths
             sync(self._files.loop, blob.stage_block, block, body.copy_range(start, stop))
             return block
 

@@ -89,7 +89,10 @@ class LocalStore:
         return False
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
-        """Stores the blob unless it exists. One that was built in this store is only linked."""
+        """Stores the blob unless it exists, by writing a temporary file and linking it.
+
+        A blob that was already built in a temporary file of this store needs only the link.
+        """
         path = self._path(key)
         body = JoinedParts(parts)
         # A background upload pauses on purpose, which must not count as the store's silence.
@@ -97,7 +100,6 @@ class LocalStore:
         with self._translate_errors(f"cannot write blob {key}"), progress.track() as on_progress:
             self._make_durable_folder(path.parent)
             stored_bytes = _file_size(path)
-            # A large blob may have been built in a temporary file of this store; see `stage`.
             staged = parts.buffer if isinstance(parts, LazyParts) else None
             if stored_bytes is None:
                 if isinstance(staged, StagedFile) and staged.store is self:
@@ -232,7 +234,7 @@ class LocalStore:
         if folder.parent != folder:
             self._make_durable_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        if os.access(folder.parent, os.R_OK):
+        if os.access(folder.parent, os.R_OK):  # a folder must be readable to be synced
             sync_folder(folder.parent)
         self._durable_folders.add(folder)
 
@@ -302,7 +304,10 @@ def _file_size(path: Path) -> int | None:
 
 
 def _write(path: Path, body: JoinedParts, on_progress: Callable[[], None]) -> int:
-    """Write and link a blob. Returns the size at `path`, where another writer may have won."""
+    """Writes a blob to a temporary file, syncs it, and links it to `path` unless that exists.
+
+    Returns the size of the file at `path`, which may be another writer's.
+    """
     temporary = path.parent / f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:

@@ -65,11 +65,13 @@ class S3Store:
         credentials: Credentials | None = None,
         limit_seconds: float = S3_TOTAL_SECONDS_MAX,
     ) -> None:
+        """Opens s3://bucket/prefix. Failed requests are retried for `limit_seconds`."""
         self.bucket, self._prefix = parse_s3_url(url)
         self.url = f"s3://{self.bucket}/{self._prefix}".rstrip("/")
         self._client = S3Client(self.bucket, endpoint, credentials, limit_seconds)
         self.progress = self._client.progress
         self._endpoint = endpoint or "AWS"
+        # Each of these three is assumed until the server refuses it.
         self._has_conditional_puts = True
         self._may_delete_versions = True
         self._can_delete_batches = True
@@ -89,7 +91,7 @@ class S3Store:
                 self._call(key, "put_object", Key=path, Body=data)
         else:
             created = False
-            for _ in range(UPLOADS_MAX):
+            for _ in range(UPLOADS_MAX):  # a conflict with another writer needs a new upload
                 # Check first: a merge recomputed after a failover may be uploaded already.
                 if self.size(key) is not None:
                     break
@@ -176,6 +178,7 @@ class S3Store:
             return keys
         deleted = response.get("Deleted", ())
         if self._may_delete_versions:
+            # A delete marker only hides a blob, whose versions `delete` must still remove.
             deleted = [entry for entry in deleted if not entry.get("DeleteMarker")]
         paths = {entry["Key"] for entry in deleted}
         return [key for key in keys if self._object_key(key) not in paths]
@@ -183,7 +186,8 @@ class S3Store:
     def probe_deletion(self, key: str) -> DeletionProbe:
         """Stores and deletes a blob at this unused key, and reports what the bucket keeps of it.
 
-        Versions cost nothing if `delete` may remove them.
+        The result has the storage class, and a remedy if the bucket keeps old versions that we may
+        not delete, since those are billed.
         """
         if self._client.hosted:  # the run's host serves a folder as S3, which keeps nothing
             return DeletionProbe()

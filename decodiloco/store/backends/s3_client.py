@@ -194,7 +194,7 @@ class S3Client:
         """
         deadline = math.inf
         pauses = doubling_pauses(S3_PAUSE_SECONDS_MIN, S3_PAUSE_SECONDS_MAX)
-        may_reload = self._credentials is None
+        may_reload = self._credentials is None  # those that the caller gave cannot be reloaded
         while True:
             files = self._files
             try:

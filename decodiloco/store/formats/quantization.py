@@ -138,7 +138,10 @@ def pad_to_blocks(flat: Floats, width: int) -> Floats:
 
 
 def read_scales(table: Bytes, scale_max: int = SCALE_MAX) -> Floats:
-    """The scale of each block as a column. Raises ValueError for an invalid scale."""
+    """Reads the bf16 scale at the start of each row of `table`, as a column of float32.
+
+    The encoder writes only 0, NaN, or a normal number up to `scale_max`; others raise ValueError.
+    """
     scale_bits = np.ascontiguousarray(table[:, :SCALE_BYTES]).view(np.uint16)
     valid = (scale_bits == 0) | (scale_bits == BF16_NAN)
     valid |= (scale_bits >= BF16_NORMAL_MIN) & (scale_bits <= scale_max)

@@ -146,7 +146,7 @@ def open_tensors(
     )
     try:
         start, rest = _read_header(store, key, manifest, first_bytes, bypass_cache=False)
-    except BlobCorrupt:
+    except BlobCorrupt:  # a cache may have served damaged bytes
         start, rest = _read_header(store, key, manifest, first_bytes, bypass_cache=True)
     header_bytes = len(start)
     header = parse_header(start, key)
@@ -204,6 +204,7 @@ class TensorBlob:
         head: Part = b"",
         source: Callable[[int], memoryview] | None = None,
     ) -> None:
+        """Wraps a blob whose `header` was read and verified; see `open_tensors`."""
         self.key = key
         self.codec = manifest.codec
         self.checksum = header.checksum

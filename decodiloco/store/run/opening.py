@@ -210,7 +210,10 @@ def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
 
 
 def run_opened_event(opening: Opening, store_url: str, rules: int) -> RunOpened:
-    """The first event of a run with this opening; `store_url` must not contain credentials."""
+    """Builds a run's first event, which names its settings and layout by their digests.
+
+    `store_url` must not contain credentials. `rules` is the version of the protocol's rules.
+    """
     _, manifest = encode_opening(opening)
     return RunOpened(
         run=opening.run.name,

@@ -24,7 +24,10 @@ def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
 
 
 def find_opening(store: BlobStore, run: str) -> Opening | None:
-    """The opening of a run without its tape; None unless the store has exactly one."""
+    """Reads a run's settings and layout from the store alone, for when there is no tape.
+
+    Returns None unless the store has exactly one such blob for the run.
+    """
     keys = store.keys(prefixes_of(run)["opening"])
     if len(keys) != 1:
         return None

@@ -32,6 +32,7 @@ class UploadCleaner:
     """Aborts the unfinished uploads of a run, or of one learner. A failure is only logged."""
 
     def __init__(self, store: BlobStore, host: Host, run: str, learner: str = "") -> None:
+        """With `learner`, it cleans only that learner's uploads; else all, for a syncer."""
         prefixes = prefixes_of(run)
         if learner:
             self._prefixes = [f"{prefixes[kind]}{learner}/" for kind in LEARNER_KINDS]
