@@ -23,10 +23,10 @@ IS_RECENT = $(1) -c 'import sys; sys.exit(sys.version_info < ($(subst .,$(COMMA)
 COMMA := ,
 ifndef PYTHON
 PYTHON := $(shell \
-  for python in $(BIN)/python python3 python$(PINNED) python; do \
+  for python in python3 python$(PINNED) python $(BIN)/python; do \
     [ "$$($(call VERSION_OF,$$python))" = $(PINNED) ] && echo $$python && exit; \
   done; \
-  $(call IS_RECENT,$(BIN)/python) && echo $(BIN)/python || echo python3)
+  ! $(call IS_RECENT,python3) && $(call IS_RECENT,$(BIN)/python) && echo $(BIN)/python || echo python3)
 endif
 VERSION := $(shell $(call VERSION_OF,$(PYTHON)))
 VENV_MADE := $(VENV)/.python-$(VERSION)
@@ -62,12 +62,12 @@ $(VENV_MADE):
 	  echo "Python $(PINNED) or newer is needed, but $(PYTHON) is $(or $(VERSION),not installed)."; \
 	  echo "Install it, for example with 'uv python install $(PINNED)' or from python.org. If it is"; \
 	  echo "not on the PATH, add PYTHON=/path/to/python$(PINNED) to this command."; exit 2; }
-	@if [ "$$($(call VERSION_OF,$(BIN)/python))" = $(VERSION) ]; then \
-	  $(PIP) --version >/dev/null 2>&1 || $(BIN)/python -m ensurepip >/dev/null; \
-	elif [ -d $(VENV) ] && ! ls -A $(VENV) | grep -qE '^\.(by-make|torch)$$'; then \
-	  echo "$(VENV) is not of Python $(VERSION), and make did not create it. Move it away."; exit 2; \
-	else \
+	@found=$$($(call VERSION_OF,$(BIN)/python)); \
+	if [ "$$found" = $(VERSION) ] && $(PIP) --version >/dev/null 2>&1; then :; \
+	elif [ ! -e $(VENV) ] || [ -e $(VENV)/.by-make ] || [ -e $(VENV)/.torch ]; then \
 	  rm -rf $(VENV) && mkdir $(VENV) && touch $(VENV)/.by-make && $(PYTHON) -m venv $(VENV); \
+	elif [ "$$found" = $(VERSION) ]; then $(BIN)/python -m ensurepip; \
+	else echo "$(VENV) is not of Python $(VERSION), and make did not create it. Move it away."; exit 2; \
 	fi
 	@$(if $(PINS),:,echo "The pinned releases are for Python $(PINNED), so this installs the newest.")
 	@touch $@

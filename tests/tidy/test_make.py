@@ -11,11 +11,12 @@ from tests.tidy.programs import write_script
 from tests.tidy.repository import ROOT, text_of
 
 PINNED = text_of(".python-version").strip()
-TOOLS = "sh", "cat", "cp", "grep", "ls", "mkdir", "rm", "touch", "uname"
+TOOLS = "sh", "cat", "cp", "mkdir", "rm", "touch", "uname"
 # Answers as this version of Python. Its venv is a copy of it, and its pip only keeps a log.
 PYTHON = """case "$*" in
   -c*) exec {real} -I -S -c "import sys; sys.version_info = {version}; $2" ;;
-  "-m venv"*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
+  "-m venv"*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python"; exit ${{VENV_STATUS:-0}} ;;
+  *" --version") [ ! -e .venv/lacks-pip ] ;;
   *install*) echo "{version} $*" >>pip.log; exit ${{PIP_STATUS:-0}} ;;
 esac"""
 
@@ -76,6 +77,14 @@ def test_a_failed_attempt_does_not_spoil_the_next_with_another_python(make, tmp_
 
     assert failed.returncode == 2 and f"torch needs Python {PINNED}" in failed.stdout
     assert done.returncode == 0 and "99" not in (tmp_path / "pip.log").read_text()
+
+
+def test_a_venv_that_got_no_pip_is_made_again(make, tmp_path):
+    assert make({"python3": PINNED}, VENV_STATUS="1").returncode == 2
+    (tmp_path / ".venv/lacks-pip").touch()
+
+    assert make({"python3": PINNED}).returncode == 0
+    assert not (tmp_path / ".venv/lacks-pip").exists()
 
 
 def test_the_users_own_venv_of_another_python_is_not_deleted(make, tmp_path):
