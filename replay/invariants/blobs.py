@@ -29,6 +29,7 @@ from decodiloco.store.keys import (
     residual_key,
 )
 from decodiloco.store.run.named_blobs import blobs_named_by
+from replay.invariants import protocol_version
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.invariants.reference_gates import (
@@ -95,6 +96,10 @@ class BlobsBeforeEvents(Invariant):
         self._horizon = horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that each blob which an event names is in the store, with the right size.
+
+        Blobs that retention has deleted since, or that a newer one has superseded, may be missing.
+        """
         if not self._horizon.has_blobs_at(envelope.position):
             return
         opening = ledger.opening
@@ -114,6 +119,7 @@ class MergeMatchesDeltas(Invariant):
     name = "merged from these bytes"
 
     def __init__(self, store: BlobStore, horizon: BlobHorizon = NO_HORIZON) -> None:
+        """Prepares to recompute merges from `store`; `horizon` says which blobs are deleted."""
         super().__init__()
         self._store = store
         self._horizon = horizon
@@ -123,7 +129,11 @@ class MergeMatchesDeltas(Invariant):
         self._reports: dict[int, Report] = {}  # the newest of each fragment
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        """Reads a merge's blobs, and checks its weights, its gates and each of its tensors."""
+        """Recomputes a merge from its stored deltas, and checks that the stored result agrees.
+
+        It checks the weights, that no merged delta was an outlier in length or direction, and each
+        tensor's new values. A merge whose inputs retention has deleted is skipped.
+        """
         event = envelope.event
         position = envelope.position
         if not isinstance(event, FragmentMerged):
@@ -135,16 +145,18 @@ class MergeMatchesDeltas(Invariant):
         offers = [ledger.offers[delta] for delta in event.contributions]
         run = ledger.opening.run.name
         try:
-            if previous and event.fragment not in self._reports:  # it is below the horizon
+            if previous and event.fragment not in self._reports:
+                # The previous merge was skipped, so its report supplies the history of norms.
                 self._reports[event.fragment] = self._read_report(run, previous)
                 self._histories[event.fragment] = NormHistory.of(self._reports[event.fragment])
-            activities = self._read_activities(run, offers) if ledger.rules >= 4 else None
+            has_activities = ledger.rules >= protocol_version.WITH_IDLE_TENSORS
+            activities = self._read_activities(run, offers) if has_activities else None
             report = self._read_report(run, event)
             self._reports[event.fragment] = report
             deltas = [self._read(key_of_offer(run, offer), offer.manifest) for offer in offers]
             before = self._read_state(ledger, event.fragment, previous)
             after = self._read_state(ledger, event.fragment, event)
-            stepped = self._undo_patch(ledger, event, before, after, position)
+            stepped = self._parameters_before_quantizing(ledger, event, before, after, position)
         except (Corrupt, Disagreement) as error:
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
@@ -153,8 +165,12 @@ class MergeMatchesDeltas(Invariant):
         steps = [offer.inner_steps for offer in offers]
         history = self._histories.setdefault(event.fragment, NormHistory())
         window = ReferenceWindow(ledger.rules, deltas, steps, history, activities)
-        old = [index for index, delta in enumerate(event.contributions) if delta in round_.too_old]
-        fault = find_outlier(window, round_.config.gates, event.left_out, before.parameters, old)
+        too_old = [
+            index for index, delta in enumerate(event.contributions) if delta in round_.too_old
+        ]
+        fault = find_outlier(
+            window, round_.config.gates, event.left_out, before.parameters, too_old
+        )
         self.require(not fault, fault, position)
         blobs = _MergeBlobs(report, before, after, stepped)
         self._check_tensors(ledger, event, window, shares, blobs, position)
@@ -168,20 +184,24 @@ class MergeMatchesDeltas(Invariant):
         blobs: _MergeBlobs,
         position: int,
     ) -> None:
-        """Clips, averages and steps each tensor again, and compares it with the stored result.
+        """Clips, averages and steps each tensor in float64, and compares with the stored result.
 
-        docs/explanation/outer-step.md has the formulas. `shares` are the normalized weights.
+        `window` has the merged deltas, and `shares` their weights, which sum to 1.
+        docs/explanation/outer-step.md derives the formulas.
         """
         report, before, after, stepped = blobs
         config = ledger.rounds[event.round].config
         tensors = ledger.opening.layout.tensors_of(event.fragment)
         bound = config.merge.norm_clip
         clips = window.clip(tensors, math.inf if bound == "none" else bound, before.parameters)
+        # `work` is the size of this merge relative to a usual one: the deltas' mean steps, times
+        # the fraction of the learners that took part (`attendance`), over the usual such product.
         mean_steps = float(np.dot(shares, window.steps))
         window_steps = event.attendance * mean_steps
         usual_steps = max(event.cycle_steps, positive_median(window.history.window_steps))
         work = 1.0 if config.outer.method == "nesterov" else window_steps / usual_steps
         remember(window.history.window_steps, window_steps)
+        # `cycle_steps` is 0 in runs that average as the paper does, without any refinement.
         fades = fades_min(window.deltas) if event.cycle_steps else 1.0
         cooldowns = [ledger.offers[delta].cooldown for delta in event.contributions]
         for tensor, reported in zip(tensors, report.tensors, strict=True):
@@ -192,7 +212,8 @@ class MergeMatchesDeltas(Invariant):
                 factor * delta[name].astype(np.float64)
                 for factor, delta in zip(clips[name], window.deltas, strict=True)
             ]
-            # A delta that is clipped to below a quarter also loses weight, down to `fade_min`.
+            # A diverged learner would dominate even after clipping. So a delta that is clipped to
+            # below a quarter also loses weight, of which it keeps at least the fraction `fade_min`.
             fade_min = 1.0 if tensor.rule in ROBUST_RULES else fades
             faded = np.clip(np.multiply(4, clips[name]), fade_min, 1.0) * shares
             weights = list(faded / faded.sum())
@@ -211,7 +232,7 @@ class MergeMatchesDeltas(Invariant):
                 outer, tensor, event.version, merged, momentum, reported.factor or 1.0
             )
             step, momentum = by_work(gradient, mean, momentum, mu, event.attendance, work)
-            # A residual is rounded to bf16.
+            # The error of quantizing a version (its residual) is stored in bf16, with 8 bits.
             bf16_error = 2.0**-8 * float(np.abs(after.residual[name]).max()) if event.patch else 0.0
             values_error = bf16_error + lr * (1 + mu) * rounding
             for what, found, expected, error_max in (
@@ -221,7 +242,7 @@ class MergeMatchesDeltas(Invariant):
                 fault = f"{name}: {what} differ from the recomputed merge"
                 self.require(_is_close(found, expected, error_max), fault, position)
 
-    def _undo_patch(
+    def _parameters_before_quantizing(
         self,
         ledger: Ledger,
         event: FragmentMerged,
@@ -229,9 +250,11 @@ class MergeMatchesDeltas(Invariant):
         after: _FragmentState,
         position: int,
     ) -> Tensors:
-        """The result of the exact outer step, which the version lacks by its residual.
+        """Recovers the exact result of the outer step from a version that was quantized.
 
-        Requires that the version is the last one plus the patch, to the bit.
+        A new version is the last one plus a quantized difference, the patch, which is checked to
+        the bit. The accumulated quantization error is stored as the residual, so the exact result
+        is the new version plus the growth of the residual.
         """
         run = ledger.opening.run.name
         codec = ledger.rounds[event.round].patch_codec
@@ -251,7 +274,13 @@ class MergeMatchesDeltas(Invariant):
     def _check_weights(
         self, ledger: Ledger, event: FragmentMerged, report: Report, position: int
     ) -> list[float]:
-        """Checks a merge's weights against its deltas, and returns them normalized."""
+        """Recomputes the weight of each merged delta, and checks the merge's report against them.
+
+        Returns them normalized to a sum of 1. A weight is the delta's tokens, counting at most the
+        usual number of steps between merges (`cycle`). With the paper's outer step, `cycle` may be
+        0, and the weight is tokens² / steps. A delta that is k versions behind gets 1 / (1 + k)² of
+        that.
+        """
         round_ = ledger.rounds[event.round]
         weights = []
         is_nesterov = round_.config.outer.method == "nesterov"
@@ -260,7 +289,6 @@ class MergeMatchesDeltas(Invariant):
         for delta in event.contributions:
             tokens = ledger.offers[delta].tokens
             steps = ledger.offers[delta].inner_steps
-            # The tokens of at most one cycle, or without one the paper's tokens² / steps.
             weight = Fraction(tokens, steps) * (min(cycle, steps) if cycle else tokens)
             weights.append(weight / (1 + ledger.versions_behind(delta)) ** 2)
         has_stale_delta = any(map(ledger.versions_behind, event.contributions))
@@ -274,13 +302,19 @@ class MergeMatchesDeltas(Invariant):
         return shares
 
     def _read_activities(self, run: str, offers: list[DeltaOffered]) -> dict[str, list[float]]:
-        """How much of each delta was trained, from 0 to 1: by tensor name, and for the WHOLE."""
+        """Estimates how much each delta was trained rather than idle, from 0 to 1.
+
+        The result has a value per delta for each tensor name, and for the WHOLE fragment. It is the
+        square root of the fraction of elements that had a gradient, times the learner's `low_rate`,
+        which is below 1 if its learning rate was near zero.
+        """
         activities: dict[str, list[float]] = {}
         previous_moves = _moved_per_step(self._reports.get(offers[0].fragment))
         for offer in offers:
             blob = open_tensors(self._store, key_of_offer(run, offer), offer.manifest)
             active = {}
             for name in blob.names:
+                # Without a gradient, the optimizer's momentum alone moves a tensor this far.
                 coasting_norm = COASTING_STEPS * previous_moves.get((offer.learner, name), 0)
                 is_short = offer.inner_steps < COASTING_INNER_STEPS_MIN
                 if is_short or math.sqrt(blob.squares(name) or 0) >= coasting_norm:
@@ -302,11 +336,14 @@ class MergeMatchesDeltas(Invariant):
     def _read_state(
         self, ledger: Ledger, fragment: int, merge: FragmentMerged | None
     ) -> _FragmentState:
-        """The fragment after this merge, or else in the opening. Momentum starts at zero."""
+        """Reads a fragment's parameters, momentum and quantization residual after this merge.
+
+        Without a merge, it reads those that the run was created with. A missing momentum is zero.
+        """
         opening = ledger.opening
-        named = merge or opening.outer_states[fragment]
+        outer_state = merge or opening.outer_states[fragment]
         source: BlobReader = self._store
-        if merge and ledger.rules >= 6:
+        if merge and ledger.rules >= protocol_version.WITH_REBUILT_VERSIONS:
             source = self._versions.whole(version_name(ledger, merge))
 
         def read(
@@ -314,17 +351,21 @@ class MergeMatchesDeltas(Invariant):
         ) -> Tensors:
             if blob is None:
                 return {}
-            key = key_of(opening.run.name, fragment, named.version, blob)
+            key = key_of(opening.run.name, fragment, outer_state.version, blob)
             return read_tensors(source, key, blob)
 
         parameters = read(global_key, merge.parameters if merge else opening.fragments[fragment])
-        momentum = read(outer_key, named.momentum)
+        momentum = read(outer_key, outer_state.momentum)
         momentum = momentum or {name: np.zeros_like(array) for name, array in parameters.items()}
-        return _FragmentState(parameters, momentum, read(residual_key, named.residual))
+        return _FragmentState(parameters, momentum, read(residual_key, outer_state.residual))
 
 
 def _moved_per_step(report: Report | None) -> dict[tuple[str, str], float]:
-    """The clipped norm per inner step of a merge's deltas, by learner and tensor."""
+    """How far each learner moved each tensor per inner step in a merge, after clipping.
+
+    The result is by learner and tensor name. A report has the norm per step only of whole deltas,
+    so each tensor gets its part of that.
+    """
     moved: dict[tuple[str, str], float] = {}
     if report is None:
         return moved
@@ -340,9 +381,12 @@ def _moved_per_step(report: Report | None) -> dict[tuple[str, str], float]:
 def _merge(
     rule: str, shares: list[float], deltas: list[Float64s], rules: int, is_by_length: bool
 ) -> tuple[Float64s, Float64s]:
-    """The outer gradient of clipped deltas (paper D.2), and their mean without a radial length.
+    """Averages one tensor's clipped deltas under `rule`; returns that and their plain mean.
 
-    With `is_by_length` the direction is that of the mean, so that a longer delta counts for more.
+    `shares` are weights that sum to 1, and `rules` is the run's protocol version. The mean of
+    nearly orthogonal deltas is too short, so the radial rule (paper D.2) takes the mean of their
+    norms as the length, and the mean of their unit vectors as the direction. With `is_by_length`
+    the direction is that of the plain mean, so that a longer delta counts for more.
     """
     if rule in ROBUST_RULES and len(deltas) > 1:
         robust = ROBUST_RULES[rule](deltas, shares)
@@ -354,19 +398,26 @@ def _merge(
     is_directed = norms >= NORM_MIN
     if not is_directed.any():
         return 0.0 * mean, mean
-    radial = float(norms @ shares)
-    least = norms.max() / 8 if rules >= 4 else NORM_MIN  # a shorter delta counts that much less
-    if rules >= 4:
-        radial /= math.sqrt(np.minimum(1, norms / least) @ shares)
-    if is_by_length:  # a straggler, whose weight is small, must not shorten the step
+    step_length = float(norms @ shares)
+    full_vote_norm = NORM_MIN
+    if rules >= protocol_version.WITH_IDLE_TENSORS:
+        # A delta below an eighth of the longest counts less in proportion. So a tensor that only
+        # one of n learners trains keeps 1 / √n of its delta, instead of 1 / n.
+        full_vote_norm = norms.max() / 8
+        active_weight = np.minimum(1, norms / full_vote_norm) @ shares
+        step_length /= math.sqrt(active_weight)
+    if is_by_length:
+        # A straggler must not shorten the step: fade out weights below a third of the largest.
         heavy = np.minimum(1, np.divide(shares, max(shares) / 3)) ** 2 * shares
-        radial = max(radial, float(norms @ heavy / heavy.sum()))
-    votes = is_directed / np.maximum(norms, least)
-    direction = mean / radial if is_by_length else np.tensordot(votes * shares, deltas, 1)
+        step_length = max(step_length, float(norms @ heavy / heavy.sum()))
+    to_unit_length = is_directed / np.maximum(norms, full_vote_norm)
+    direction = (
+        mean / step_length if is_by_length else np.tensordot(to_unit_length * shares, deltas, 1)
+    )
     length = float(np.linalg.norm(direction))
-    if length <= DIRECTION_NORM_MIN:  # cancelled: nothing is averaged either
+    if length <= DIRECTION_NORM_MIN:  # the deltas cancel each other
         return 0.0 * mean, 0.0 * mean
-    return direction * (radial / length), mean
+    return direction * (step_length / length), mean
 
 
 def _is_close(found: npt.NDArray[np.float32], expected: Float64s, error_max: Float64s) -> bool:

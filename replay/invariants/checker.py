@@ -93,6 +93,11 @@ class InvariantChecker:
         reference: state.ReferenceFold | None = None,
         horizon: BlobHorizon = NO_HORIZON,
     ) -> None:
+        """Creates every invariant, and the two accounts of the run that they are checked on.
+
+        `state` is computed by the syncer's own code, and `ledger` independently of it. The
+        invariants in public attributes are also used by the simulator, which sees more than events.
+        """
         self.ledger = Ledger(opening)
         self.state: RunState = initial_state(opening)
         self.liveness = state.RunRecovers()
@@ -164,6 +169,7 @@ class InvariantChecker:
         if isinstance(event, FragmentMerged | RunClosed):
             self._tokens_add_up.check_state(self.ledger, self.state)
             self._bounded_state.check_state(self.state)
+        # These two checks are expensive, so they are made only for a sample of the events.
         if isinstance(event, SnapshotStored) and event.position % SNAPSHOT_CHECK_INTERVAL == 0:
             self._snapshot_round_trip.check_state(self.state.opening, self.state)
         if envelope.position % TIME_CHECK_EVENTS == 0:
@@ -174,7 +180,11 @@ class InvariantChecker:
         attempted: Mapping[bytes, int] | None = None,
         acknowledged: Mapping[bytes, int] | None = None,
     ) -> None:
-        """Checks the final state and store and, if given, the writers' logs (digest: position)."""
+        """Makes the checks that need the whole tape: of the final state, and of the store.
+
+        A simulation also passes the records that writers have `attempted` to append and those that
+        the server has `acknowledged`, each as positions by digest.
+        """
         self._tokens_add_up.check_state(self.ledger, self.state)
         self._snapshot_round_trip.check_state(self.state.opening, self.state)
         if self._store is not None:

@@ -36,12 +36,12 @@ class Durations:
     speed: float | None = None  # tokens per second, if it runs a script
 
     def add(self, offer: DeltaOffered) -> None:
-        """Records an admitted offer."""
+        """Updates the average times and the newest measurements from a learner's submission."""
         self.step_seconds = _average(self.step_seconds, offer.step_seconds)
         self.upload_seconds = _average(self.upload_seconds, offer.upload_seconds)
         for adoption in offer.adopted:
             self.fetch_seconds = _average(self.fetch_seconds, adoption.fetch_seconds)
-        self.line = offer.line or self.line
+        self.line = offer.line or self.line  # the bandwidth and latency of its connection
         self.speed = offer.work.speed if offer.work else None
 
 
@@ -56,7 +56,12 @@ def paced_step_seconds(run: RunConfig, live: Iterable[Durations]) -> float:
 def explained_versions(
     run: RunConfig, offer: DeltaOffered, before: Durations, step_seconds: float
 ) -> int:
-    """Versions beyond the usual limit: those of twice a download, a step and an upload."""
+    """How many versions a delta may be behind beyond the usual limit, as its learner is slow.
+
+    A fragment gets a new version once per cycle of `inner_steps` steps. The allowance is the number
+    of cycles in twice the time that the learner needs to download a version, step and upload.
+    `before` has its earlier average times.
+    """
     extra_max = (run.adapt.staleness_versions_max or 0) - run.merge.staleness_versions_max
     cycle_seconds = run.inner_steps * step_seconds
     if extra_max <= 0 or cycle_seconds <= 0:
@@ -69,21 +74,26 @@ def explained_versions(
 def too_slow_to_await(
     run: RunConfig, layout: Layout, present: Mapping[str, Durations], step_seconds: float
 ) -> list[str]:
-    """The learners that upload much slower than the fastest, and also too slowly for the pace."""
+    """The learners for which a merge need not wait, because their connection is too slow.
+
+    Such a learner uploads much more slowly than the fastest one. In addition, an upload takes too
+    large a fraction of the `inner_steps` between two merges of a fragment, or its connection cannot
+    carry the run's traffic at all.
+    """
     uploads = {
         name: durations.upload_seconds
         for name, durations in present.items()
         if durations.upload_seconds
     }
     usual_seconds_max = SLOWER_UPLOAD_FACTOR * min(uploads.values(), default=0.0)
-    share = AWAITED_CYCLE_SHARE_MAX
+    cycle_fraction_max = AWAITED_CYCLE_SHARE_MAX
     if run.window.overlap != "auto":
-        share = min(share, run.window.overlap / run.fragments)
+        cycle_fraction_max = min(cycle_fraction_max, run.window.overlap / run.fragments)
     slow = []
     for name, seconds in uploads.items():
         if seconds <= usual_seconds_max:
             continue
-        is_late = seconds > share * run.inner_steps * step_seconds
+        is_late = seconds > cycle_fraction_max * run.inner_steps * step_seconds
         if is_late or _is_overloaded(
             present[name].line, run, layout, run.inner_steps * step_seconds
         ):
@@ -94,7 +104,11 @@ def too_slow_to_await(
 def _is_overloaded(
     line: LineRates | None, run: RunConfig, layout: Layout, cycle_seconds: float
 ) -> bool:
-    """Whether a measured direction cannot carry the whole model once in H steps."""
+    """Whether a learner's connection is too slow to move the whole model once per cycle.
+
+    `line` has its measured bytes per second and latency in each direction. Either the bandwidth is
+    too low, or more transfers would have to be under way than the learner runs at once.
+    """
     if line is None or not cycle_seconds:
         return False
     shapes = layout.shape_counts.items()

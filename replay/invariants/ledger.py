@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_texts
 from decodiloco.store.run.opening import Opening
+from replay.invariants import protocol_version
 from replay.invariants.durations import (
     Durations,
     explained_versions,
@@ -45,6 +46,10 @@ STORE_REASONS = ("missing", "unreachable", "corrupt")
 STRIKE_POINTS = 4  # penalty points for an unusable delta; a suspect one adds 1, a good one -1
 
 SLOWER_STEP_FACTOR = 4.0  # of the paced step
+EXPECTED_VERSIONS = 8  # a learner that is so far behind is not expected to take part
+ABSENT_WEIGHT_MAX = 16  # an absent learner counts as at most so many of those present
+ALIKE_SECONDS_FACTOR = 1.5  # between the training times of deltas that are compared
+OVERLAPPING_STRETCH_CYCLES = 8  # a stretch of penalized work ends after so many times H steps
 
 
 @dataclass(slots=True)
@@ -61,8 +66,8 @@ class LearnerRecord:
     joined_tokens: int
     step: int
     tokens: int
-    adopted: list[int]
-    anchors: list[int]
+    adopted: list[int]  # by fragment: the version that it applied last
+    anchors: list[int]  # by fragment: the step at which it applied that version
     cursor: bytes
     cursor_step: int
     durations: Durations
@@ -170,7 +175,8 @@ class Ledger:
     @property
     def uses_disks(self) -> bool:
         """Whether learners write their checkpoints to their own disks."""
-        return self.rules >= 3 and self.opening.run.training.checkpoint_steps is None
+        has_disks = self.rules >= protocol_version.WITH_DISKS_AND_PATCHES
+        return has_disks and self.opening.run.training.checkpoint_steps is None
 
     def live_learners(self) -> list[str]:
         """Ids of the live learners, sorted."""
@@ -184,23 +190,28 @@ class Ledger:
         return None
 
     def waiting_offers(self, fragment: int) -> list[int]:
-        """Positions of a fragment's offers outside closed windows, by learner id."""
+        """The tape positions of a fragment's submitted deltas that no merge has selected yet.
+
+        A round selects deltas when it closes its window. The result is sorted by learner id.
+        """
         found = self.unmerged_round(fragment)
-        inside: tuple[int, ...] = ()
+        selected: tuple[int, ...] = ()
         if found:
             _, round_ = found
-            inside = round_.window or ()
+            selected = round_.window or ()
         positions = [
             position
             for position, offer in self.offers.items()
-            if offer.fragment == fragment and position not in inside
+            if offer.fragment == fragment and position not in selected
         ]
         return sorted(positions, key=lambda position: self.offers[position].learner)
 
     def versions_behind(self, position: int) -> int:
         """How many versions a pending offer's base is behind; 0 under rules that ignore this."""
         offer = self.offers[position]
-        return self.versions[offer.fragment] - offer.base_version if self.rules >= 3 else 0
+        if self.rules < protocol_version.WITH_STALENESS_WEIGHTS:
+            return 0
+        return self.versions[offer.fragment] - offer.base_version
 
     def without_answer(self, event: WindowClosed) -> list[str]:
         """The live learners without an offer for this window's round, sorted."""
@@ -209,12 +220,14 @@ class Ledger:
         return [name for name in self.live_learners() if name not in answered]
 
     def timed_out(self, event: WindowClosed) -> list[str]:
-        """The learners that a window should have waited for, and that did not answer.
+        """The learners that sent no delta for this round, although it had reason to wait for them.
 
-        From rules 3 on, those that are too slow, or silent since a missed window, are not awaited.
+        A run that adapts to bandwidth does not wait for a learner that has missed an earlier round
+        and been silent since, or whose connection or steps are too slow. A closing run waits for
+        all.
         """
         missing = self.without_answer(event)
-        awaits_everyone = self.rules < 3 or self.closing_at
+        awaits_everyone = self.rules < protocol_version.WITH_BANDWIDTH_ADAPTATION or self.closing_at
         if not missing or awaits_everyone:
             return missing
         present = {
@@ -227,6 +240,7 @@ class Ledger:
         run = self.settings
         slow = too_slow_to_await(run, layout, present, step_seconds)
         has_merged_all_fragments = self.step >= run.fragments
+        # Where learners carry unmerged work over to later rounds, far slower ones are not awaited.
         if run.adoption.carry and run.outer.method != "nesterov" and has_merged_all_fragments:
             longest = SLOWER_STEP_FACTOR * step_seconds
             present = {
@@ -237,68 +251,84 @@ class Ledger:
         return [name for name in missing if name in present and name not in slow]
 
     def versions_allowed(self, offer: DeltaOffered) -> int:
-        """How far behind the base of an offer may be that is admitted as the next event."""
+        """By how many versions this delta's starting point may lag behind the newest version.
+
+        It is the configured limit, plus what the learner's slow transfers explain.
+        """
         run = self.config
         before = self.learners[offer.learner].durations
         usual = run.merge.staleness_versions_max
-        if self.rules < 3:
+        if self.rules < protocol_version.WITH_BANDWIDTH_ADAPTATION:
             return usual
         return usual + explained_versions(run, offer, before, self._step_seconds())
 
     def shares(self, fragment: int) -> dict[int, float]:
-        """By slot, each expected learner's speed over the fastest one's; only in a script's run."""
+        """The relative amount of work that each learner is due: its speed over the fastest one's.
+
+        The result is by the learner's number (`slot`). One without a reported speed counts as
+        average. Only runs of a user's script divide their work like this; others get an empty
+        result.
+        """
         has_speeds = any(learner.durations.speed is not None for learner in self.learners.values())
-        if self.rules < 5 or not (has_speeds or self.config.is_scripted):
+        runs_script = has_speeds or self.config.is_scripted
+        if self.rules < protocol_version.WITH_SPEED_SHARES or not runs_script:
             return {}
-        expected = self._expected(fragment).values()
+        expected = self._up_to_date_learners(fragment).values()
         speeds = {learner.slot: learner.durations.speed for learner in expected}
         known = [speed for speed in speeds.values() if speed] or [1.0]
         usual = sum(known) / len(known)
         fastest = max(known)
         return {slot: (speed or usual) / fastest for slot, speed in speeds.items()}
 
-    def _expected(self, fragment: int) -> dict[str, LearnerRecord]:
-        """The live learners that hold one of the fragment's last eight versions."""
+    def _up_to_date_learners(self, fragment: int) -> dict[str, LearnerRecord]:
+        """The live learners whose version of the fragment is recent enough to expect a delta."""
         newest = self.versions[fragment]
         return {
             name: learner
             for name, learner in self.learners.items()
-            if learner.is_live and newest - learner.adopted[fragment] < 8
+            if learner.is_live and newest - learner.adopted[fragment] < EXPECTED_VERSIONS
         }
 
     def _participation(self, event: WindowClosed) -> float:
-        """The window's fraction of the expected learners' throughput.
+        """The fraction of all learners' throughput that this round's deltas represent.
 
-        An absent learner counts as at most 16 of those present.
+        It scales the outer step, except the paper's ("nesterov"). An absent learner's throughput is
+        capped, relative to the mean of those present.
         """
         present = dict.fromkeys(self.offers[position].learner for position in event.offers)
         throughput = math.fsum(self.learners[name].tokens_per_second for name in present)
         if not throughput or self.config.outer.method == "nesterov":
             return 1.0
         missing = sum(
-            min(learner.tokens_per_second, 16 * throughput / len(present))
-            for name, learner in self._expected(event.fragment).items()
+            min(learner.tokens_per_second, ABSENT_WEIGHT_MAX * throughput / len(present))
+            for name, learner in self._up_to_date_learners(event.fragment).items()
             if name not in present
         )
         return max(PARTICIPATION_MIN, throughput / (throughput + missing))
 
     def _too_old_to_compare(self, event: WindowClosed) -> tuple[int, ...]:
-        """The window's offers whose direction is not judged, since they are stale or carried over.
+        """The positions of a round's deltas that must not be left out for their direction.
 
-        They are judged all the same if all are old in the same way and took about as long, and so
-        is that of a learner with a strike.
+        Healthy deltas can oppose each other if they began from different versions. So old ones are
+        exempt: those behind the newest version, and those with most steps from before their base
+        version (carried over). None is exempt if all are equally old and took about as long, and
+        neither is that of a learner which already has a strike for a bad delta.
         """
-        if self.rules < 5:
+        if self.rules < protocol_version.WITH_AGE_AWARE_DIRECTIONS:
             return ()
         ages = {}  # by position: versions behind, and whether most steps were carried over
         seconds = []
         for position in event.offers:
             offer = self.offers[position]
             learner = self.learners[offer.learner]
-            if learner.incarnation != offer.incarnation or learner.penalty_points < STRIKE_POINTS:
+            is_same_incarnation = learner.incarnation == offer.incarnation
+            has_strike = is_same_incarnation and learner.penalty_points >= STRIKE_POINTS
+            if not has_strike:
                 ages[position] = self.versions_behind(position), position in self.carried
                 seconds.append(offer.inner_steps * (learner.durations.step_seconds or 0))
-        are_alike = len(set(ages.values())) == 1 and max(seconds) <= 1.5 * min(seconds)
+        are_alike = len(set(ages.values())) == 1 and max(seconds) <= ALIKE_SECONDS_FACTOR * min(
+            seconds
+        )
         if are_alike:
             return ()
         return tuple(position for position, age in ages.items() if any(age))
@@ -308,7 +338,11 @@ class Ledger:
         return paced_step_seconds(self.config, live)
 
     def apply(self, envelope: Envelope) -> None:
-        """Records one event."""
+        """Updates the ledger, an account of the run that is independent of the syncer's.
+
+        An event's `said` is its sequence number among its sender's messages; it is 0 if the syncer
+        itself made the event.
+        """
         self.position = envelope.position
         self.digest = envelope.digest
         event = envelope.event
@@ -326,7 +360,7 @@ class Ledger:
                     if "quorum" in values:
                         self.quorum = self.config.quorum
             case SyncerTookOver():
-                self.fence = event.fence
+                self.fence = event.fence  # the number of the leader's term
                 self.writer = envelope.writer
             case LearnerJoined():
                 self._join(event)
@@ -378,20 +412,28 @@ class Ledger:
                 del self.offers[position]
 
     def _add_points(self, position: int, points: int) -> None:
-        """Adds penalty points to the incarnation that made an offer, if it is still the newest."""
+        """Adds penalty points, or removes some, for the learner that submitted a delta.
+
+        Nothing changes if the learner has restarted since. One bad step ends up in the deltas of
+        all fragments, so one stretch of steps adds at most the points of one strike. A new stretch
+        begins `inner_steps` after the last, or much later if the delta still has steps of the last.
+        """
         offer = self.offers[position]
         learner = self.learners[offer.learner]
         if learner.incarnation != offer.incarnation:
             return
         total = max(0, learner.penalty_points + points)
-        if self.rules >= 2 and points > 0:
-            # One bad step ends up in every fragment, so a stretch of work costs at most a strike.
-            last = learner.penalized_step
-            end = offer.learner_step
-            overlaps = last is not None and end - offer.inner_steps < last
-            stretch_steps = (8 if overlaps else 1) * self.config.inner_steps
-            if last is None or end >= last + stretch_steps:
-                learner.penalized_step = end
+        if self.rules >= protocol_version.WITH_ONE_STRIKE_PER_STRETCH and points > 0:
+            last_stretch_end = learner.penalized_step
+            delta_end = offer.learner_step
+            overlaps = (
+                last_stretch_end is not None and delta_end - offer.inner_steps < last_stretch_end
+            )
+            stretch_steps = self.config.inner_steps
+            if overlaps:
+                stretch_steps *= OVERLAPPING_STRETCH_CYCLES
+            if last_stretch_end is None or delta_end >= last_stretch_end + stretch_steps:
+                learner.penalized_step = delta_end
                 learner.points_before_stretch = learner.penalty_points
             total = min(total, learner.points_before_stretch + STRIKE_POINTS)
         learner.penalty_points = total
@@ -427,12 +469,19 @@ class Ledger:
         )
 
     def _offer(self, event: DeltaOffered) -> None:
-        """Records an admitted offer, which replaces its learner's waiting one for that fragment."""
+        """Records a submitted delta, which replaces the learner's waiting one for that fragment.
+
+        The message also lists the versions that the learner has applied (`adopted`).
+        """
         learner = self.learners[event.learner]
+        # Versions that it applied at the delta's last step are not part of the delta.
         learner.adopt(
             adoption for adoption in event.adopted if adoption.learner_step < event.learner_step
         )
-        if learner.anchors[event.fragment] > event.learner_step - event.inner_steps / 2:
+        # If the learner applied the base version after the middle of the delta's steps, most of
+        # them were carried over from the version before.
+        middle_step = event.learner_step - event.inner_steps / 2
+        if learner.anchors[event.fragment] > middle_step:
             self.carried.add(self.position)
         learner.adopt(event.adopted)
         learner.advance(event.learner_step, event.tokens_trained)
@@ -450,7 +499,11 @@ class Ledger:
     def _apply_to_round(
         self, event: RoundOpened | WindowClosed | FragmentMerged | MergeAbandoned
     ) -> None:
-        """Records that a round opened, closed its window, or ended its merge."""
+        """Records a step in the life of a round, which collects deltas for one fragment's merge.
+
+        A round opens, and then closes its window, which selects the deltas. They are merged, or
+        else the merge is abandoned because too many were left out, and the round is open again.
+        """
         match event:
             case RoundOpened():
                 self.rounds_opened = event.round
@@ -486,7 +539,11 @@ class Ledger:
                 self._merge(event)
 
     def _keep_newest_offers(self, fragment: int) -> None:
-        """Keeps the newest waiting offer of each learner, once a round is open again."""
+        """Drops all but each learner's newest waiting delta of a fragment.
+
+        A learner can have two after an abandoned merge: one that was selected, and one sent since.
+        The syncer has yet to report the dropped ones on the tape.
+        """
         newest: dict[str, int] = {}
         for position in sorted(self.waiting_offers(fragment)):
             learner = self.offers[position].learner
@@ -496,17 +553,24 @@ class Ledger:
             newest[learner] = position
 
     def _merge(self, event: FragmentMerged) -> None:
-        """Records a merge: penalty points, merged steps and tokens, and the new version."""
+        """Records a merge: the learners' penalty points, the merged work, and the new version.
+
+        A delta that is left out costs a strike. One that is merged but suspect (`doubted`) costs a
+        point, unless staleness excuses its direction. Any other merged delta removes a point.
+        """
         excused = self._excused_offers(event.round)
         self._add_strikes(event.left_out, excused)
-        if self.rules >= 7:
+        if self.rules >= protocol_version.WITH_MERGED_STEP_COUNTS:
             offers = [self.offers[position] for position in event.contributions]
+            # The deltas' mean steps by tokens, times the fraction of the learners that took part.
             weighted = sum(offer.inner_steps * offer.tokens for offer in offers)
             mean = weighted / sum(offer.tokens for offer in offers)
             self.inner_steps_merged[event.fragment] += round(event.attendance * mean)
         for position in event.contributions:
-            if position not in event.doubted or position not in excused:
-                self._add_points(position, 1 if position in event.doubted else -1)
+            if position not in event.doubted:
+                self._add_points(position, -1)
+            elif position not in excused:
+                self._add_points(position, 1)
             offer = self.offers.pop(position)
             learner = self.learners[offer.learner]
             if learner.incarnation == offer.incarnation:

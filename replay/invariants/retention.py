@@ -13,6 +13,7 @@ from decodiloco.retention.states import KeptStates
 from decodiloco.store.keys import origin_of_delta
 from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
+from replay.invariants import protocol_version
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import BlobHorizon, horizon_of
@@ -52,9 +53,13 @@ class HorizonKeepsNeededBlobs(Invariant):
     name = "horizon keeps what is needed"
 
     def __init__(self) -> None:
+        """Prepares to track the blobs in use, which retention must not delete.
+
+        Retention deletes the blobs of events up to a tape position, the horizon.
+        """
         super().__init__()
-        self._keep_merges: int | None = None
-        self._pins: Sequence[int] = ()
+        self._keep_merges: int | None = None  # a setting; None until the first event
+        self._pins: Sequence[int] = ()  # merges whose state the user wants to keep
         self._states = KeptStates()
         self._snapshots: dict[int, tuple[Manifest, int]] = {}  # position: manifest, merges by then
         self._merges: dict[int, list[int]] = {}  # fragment: positions of its last merges
@@ -62,10 +67,14 @@ class HorizonKeepsNeededBlobs(Invariant):
         self._ended_offers: dict[int, int] = {}  # offer: position after which it had ended
         self._waiting_offers: frozenset[int] = frozenset()
         self._horizon = BlobHorizon()
-        self._swept = 0
+        self._swept = 0  # the horizon up to which the blobs have been deleted
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        """Tracks what is in use, and checks each new horizon and each sweep against it."""
+        """Tracks which blobs are in use, and checks that retention plans to delete none of them.
+
+        HorizonRaised announces that the blobs of events up to a tape position will be deleted, and
+        StoreSwept that they have been. A pinned merge is one whose state the user wants to keep.
+        """
         if self._keep_merges is None:
             self._keep_merges = ledger.opening.run.retention.keep_merges or 0
             self._pins = ledger.opening.run.retention.pins
@@ -96,15 +105,15 @@ class HorizonKeepsNeededBlobs(Invariant):
                 self._horizon = self._horizon.after(envelope)
             case StoreSwept():
                 fault = f"swept below {event.position}; the horizon is {self._horizon.position}"
-                is_next = self._swept < event.position == self._horizon.position
-                self.require(is_next, fault, position)
+                is_current = event.position == self._horizon.position
+                self.require(is_current and event.position > self._swept, fault, position)
                 self._swept = event.position
             case _:
                 pass
         self._prune(ledger.rules)
 
     def _record_ended_offers(self, ledger: Ledger) -> None:
-        """Notes the offers that the previous event settled."""
+        """Notes the deltas that have stopped waiting for a merge with the previous event."""
         waiting = self._waiting_offers
         if len(ledger.offers) == len(waiting) and all(offer in waiting for offer in ledger.offers):
             return
@@ -115,7 +124,11 @@ class HorizonKeepsNeededBlobs(Invariant):
     def _check_raised(
         self, ledger: Ledger, event: HorizonRaised, position: int, writer: str
     ) -> None:
-        """Checks that a new horizon is a later snapshot, old enough, and keeps what is in use."""
+        """Checks a new horizon, the tape position up to which blobs will be deleted.
+
+        It must be that of a stored snapshot, after the last horizon, whose deletions must be done.
+        Enough merges must follow it, and its exceptions (`kept`) must include all that is in use.
+        """
         manifest, step = self._snapshots.get(event.position, (None, 0))
         fault = f"the horizon {event.position} is not a stored snapshot"
         self.require(manifest == event.snapshot, fault, position)
@@ -135,11 +148,15 @@ class HorizonKeepsNeededBlobs(Invariant):
             self.require(needed in kept, fault, position)
 
     def _needed(self, horizon: int) -> Iterator[tuple[str, int]]:
-        """Yields the positions up to a horizon whose blobs must be kept, each after its reason."""
+        """Yields the events up to the position `horizon` whose blobs must not be deleted.
+
+        Each comes as a description and a tape position.
+        """
         for fragment in sorted(self._merges):
             merges = self._merges[fragment]
             below = [merge for merge in merges if merge <= horizon]
             newest = [merge for merge in merges[-VERSIONS_KEPT:] if merge in below]
+            # The version that was current at the horizon, and any of the newest ones below it.
             for merge in (*below[-1:], *newest):
                 yield f"a version of fragment {fragment} in use", merge
         for learner in sorted(self._checkpoints):
@@ -154,20 +171,25 @@ class HorizonKeepsNeededBlobs(Invariant):
                 yield "a delta that was waiting at the horizon", offer
 
     def _prune(self, rules: int) -> None:
-        """Forgets positions that no later horizon needs; without retention, all but the last."""
-        # From rules 6 on, a horizon may be a snapshot from before retention was turned on.
-        is_on = bool(self._keep_merges) or rules >= 6
+        """Forgets old merges, checkpoints and deltas, so that memory stays bounded.
+
+        Of the merges and checkpoints up to the horizon (the position up to which blobs are
+        deleted), only the last can still be needed. So the oldest is dropped if the second is at or
+        below it too. If no horizon can come, only the newest are kept.
+        """
+        # Under newer rules, retention that is turned on later may choose a horizon from before.
+        may_get_horizon = bool(self._keep_merges) or rules >= protocol_version.WITH_REBUILT_VERSIONS
         horizon = self._horizon.position
-        if not is_on:
+        if not may_get_horizon:
             self._snapshots.clear()
             self._ended_offers.clear()
         for merges in self._merges.values():
-            while len(merges) > VERSIONS_KEPT and (not is_on or merges[1] <= horizon):
+            while len(merges) > VERSIONS_KEPT and (not may_get_horizon or merges[1] <= horizon):
                 del merges[0]
         for checkpoints in self._checkpoints.values():
-            while len(checkpoints) > 1 and (not is_on or checkpoints[1] <= horizon):
+            while len(checkpoints) > 1 and (not may_get_horizon or checkpoints[1] <= horizon):
                 del checkpoints[0]
-        while self._ended_offers and is_on:
+        while self._ended_offers and may_get_horizon:
             first = next(iter(self._ended_offers))
             if self._ended_offers[first] > horizon:
                 break
@@ -180,20 +202,25 @@ class DeletesOnlyBelowHorizon(Invariant):
     name = "only below the horizon"
 
     def __init__(self, checkpoints_kept: int = 0) -> None:
+        """Prepares to check deletions. A learner keeps `checkpoints_kept` checkpoints; 0: all."""
         super().__init__()
         self._checkpoints_kept = checkpoints_kept
         self._checkpoints: dict[str, list[int]] = {}  # learner: positions of its newest ones
         self._versions: dict[tuple[int, int], int] = {}  # fragment and stored version: position
-        self._superseded: set[int] = set()
+        self._superseded: set[int] = set()  # positions of replaced checkpoints and versions
         self._horizon = BlobHorizon()
-        self._named: dict[str, list[int]] = {}
-        self._read = 0
+        self._named: dict[str, list[int]] = {}  # key: positions of the events that name it
+        self._records_seen = 0
 
     def check_delete(self, records: Sequence[Envelope], run: str, key: str) -> None:
-        """Checks a blob about to be deleted against the records so far."""
-        for envelope in records[self._read :]:
+        """Checks that a blob which is about to be deleted is no longer needed.
+
+        Each event that names it must be behind the horizon of retention, or superseded by a newer
+        one. A blob that no event names may be deleted only if none can name it later.
+        """
+        for envelope in records[self._records_seen :]:
             self._observe(run, envelope)
-        self._read = len(records)
+        self._records_seen = len(records)
         positions = self._named.get(key, [])
         fault = f"{key} is deleted, but no event names it, and one still may"
         self.require(bool(positions) or self._is_abandoned(records, run, key), fault, len(records))
@@ -222,7 +249,11 @@ class DeletesOnlyBelowHorizon(Invariant):
             self._named.setdefault(key, []).append(envelope.position)
 
     def _is_abandoned(self, records: Sequence[Envelope], run: str, key: str) -> bool:
-        """Whether it is a delta whose incarnation has ended, or has gone on below the horizon."""
+        """Whether a blob is an uploaded delta that can no longer be submitted.
+
+        That is so if its learner has since restarted, left or been quarantined. It is also so if a
+        later delta of the same learner and fragment is already behind the horizon of retention.
+        """
         delta = origin_of_delta(run, key)
         if delta is None or not self._horizon.position:
             return False
@@ -249,7 +280,10 @@ class DeletesOnlyBelowHorizon(Invariant):
         size: Callable[[str], int | None],
         is_excused: Callable[[str], bool],
     ) -> None:
-        """Checks at the end that the store still has every blob that the horizon keeps."""
+        """Checks at the end of a run that retention has deleted no blob that it must keep.
+
+        `size` gives a blob's bytes in the store. One that `is_excused` may be missing.
+        """
         horizon = horizon_of(records)
         has_deleted = horizon.position or self._superseded
         for envelope in records:

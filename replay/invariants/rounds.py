@@ -8,6 +8,7 @@ from __future__ import annotations
 from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol.state import RunState
+from replay.invariants import protocol_version
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import STRIKE_POINTS, Ledger
 from replay.invariants.rules import (
@@ -42,6 +43,7 @@ class RoundsInOrder(Invariant):
     name = "rounds in order"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a new round is the next one, for the fragment in turn, and may open now."""
         event = envelope.event
         position = envelope.position
         if not isinstance(event, RoundOpened):
@@ -57,7 +59,8 @@ class RoundsInOrder(Invariant):
         self.require(is_free, f"fragment {fragment} has an unmerged round already", position)
         needed = max(run.quorum, run.learners_min)
         joined = len(ledger.learners)
-        if ledger.closing_at and "quorum" in ledger.changed:  # no more learners are awaited
+        if ledger.closing_at and "quorum" in ledger.changed:
+            # An operator may have raised the quorum, but a closing run awaits no new learners.
             needed = min(needed, joined)
         self.require(joined >= needed, f"{joined} of {needed} learners have joined", position)
         self.require(ledger.closed is None, "a round opens in a closed run", position)
@@ -71,6 +74,11 @@ class ParticipationAsReported(Invariant):
     name = "participation as reported"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Recomputes two recorded values from the speeds that learners have reported.
+
+        A round's `shares` divide the work among the learners, as integers up to SHARE_MAX. A
+        merge's `attendance` is the fraction of all learners' throughput that took part.
+        """
         event = envelope.event
         match event:
             case RoundOpened():
@@ -94,6 +102,7 @@ class VersionsIncreaseByOne(Invariant):
     name = "versions by one"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a round and its merge name the next version of their fragment."""
         event = envelope.event
         position = envelope.position
         match event:
@@ -115,6 +124,11 @@ class WindowHoldsWaitingOffers(Invariant):
     name = "window by position"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a round which stops collecting (closes its window) takes all waiting deltas.
+
+        The event also lists deltas that newer ones have superseded, each of which it may report
+        once.
+        """
         event = envelope.event
         position = envelope.position
         if not isinstance(event, WindowClosed):
@@ -140,6 +154,11 @@ class QuorumReached(Invariant):
     name = "at least K"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a round stops collecting deltas only with a quorum, and for a true reason.
+
+        Either all learners have answered, or all that are worth waiting for, or the time to wait
+        for the rest (the grace window) is over.
+        """
         event = envelope.event
         position = envelope.position
         if not isinstance(event, WindowClosed):
@@ -147,7 +166,9 @@ class QuorumReached(Invariant):
         fault = window_fault(event, ledger.offers, ledger.quorum)
         self.require(not fault, fault, position)
         missing = ledger.without_answer(event)
-        may_close_early = ledger.rules >= 3 and not ledger.closing_at
+        may_close_early = (
+            ledger.rules >= protocol_version.WITH_BANDWIDTH_ADAPTATION and not ledger.closing_at
+        )
         if event.reason == "all awaited answered" and may_close_early:
             healthy = ledger.timed_out(event)
             self.require(not healthy, f"round {event.round} did not wait for {healthy}", position)
@@ -170,6 +191,7 @@ class SettingsWithinLimits(Invariant):
     name = "settings within limits"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a change of settings applies from the next round on, and is allowed."""
         event = envelope.event
         position = envelope.position
         if not isinstance(event, SettingsChanged):
@@ -177,14 +199,15 @@ class SettingsWithinLimits(Invariant):
         run = ledger.config
         expected = ledger.rounds_opened + 1
         fault = f"settings change from round {event.round} on; expected {expected}"
-        self.require(event.round == expected and ledger.rules >= 3, fault, position)
-        # An operator may pin a state of a closed run before shrinking it.
+        may_change = ledger.rules >= protocol_version.WITH_SETTINGS_CHANGES
+        self.require(may_change and event.round == expected, fault, position)
+        # The command that shrinks a closed run's store may first pin a state, to keep it.
         keys = [change.key for change in event.values]
         is_last_pin = keys == ["retention.pins"] and envelope.writer == "shrink"
         if is_last_pin and ledger.closed is not None:
             return
         self.require(not ledger.closing_at, "settings change in a closing run", position)
-        if event.said:  # an operator's change, which `adapt` does not limit
+        if event.said:  # it has a message number, so an operator sent it: any value is allowed
             return
         for change in event.values:
             is_allowed = _may_adapt(run, change.key, change.value)
@@ -192,7 +215,10 @@ class SettingsWithinLimits(Invariant):
 
 
 def _may_adapt(run: RunConfig, key: str, value: str) -> bool:
-    """Whether the syncer may set this by itself: H up to its limit, or a codec of q4 to q2."""
+    """Whether the syncer may change a setting to this value by itself, to save bandwidth.
+
+    It may raise `inner_steps` up to a limit, and switch a 4-bit codec to 2 bits and back.
+    """
     if key == "inner_steps" and value.isdecimal():
         return run.inner_steps <= int(value) <= (run.adapt.inner_steps_max or 0)
     codecs = {"codecs.delta": run.codecs.delta, "codecs.fragment": run.codecs.fragment}
@@ -207,6 +233,7 @@ class OffersJudgedOnce(Invariant):
     name = "judged once"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a merge accounts for each delta that its round selected (its window)."""
         event = envelope.event
         position = envelope.position
         if not isinstance(event, FragmentMerged | MergeAbandoned):
@@ -231,6 +258,7 @@ class StepsMergedOnce(Invariant):
     name = "steps once"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that each merged delta begins after its learner's last merged step."""
         event = envelope.event
         position = envelope.position
         if not isinstance(event, FragmentMerged):
@@ -255,6 +283,10 @@ class BaseVersionWasAdopted(Invariant):
         self._allowed: dict[int, int] = {}  # versions behind, by position of a pending delta
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks the version from which a delta starts, when it is submitted and when merged.
+
+        The number of versions by which it may lag is fixed at submission, and kept in `_allowed`.
+        """
         event = envelope.event
         position = envelope.position
         if isinstance(event, DeltaOffered):
@@ -280,17 +312,19 @@ class BaseVersionWasAdopted(Invariant):
         """Checks that a delta starts at the version and the step that its learner last applied."""
         learner = ledger.learners[event.learner]
         version = learner.adopted[event.fragment]
-        anchor = learner.anchors[event.fragment]
+        applied_at_step = learner.anchors[event.fragment]
         for adoption in sorted(event.adopted, key=lambda adoption: adoption.learner_step):
             if adoption.fragment == event.fragment and adoption.learner_step < event.learner_step:
                 version = adoption.version
-                anchor = adoption.learner_step
+                applied_at_step = adoption.learner_step
         fault = f"{event.learner} submits on version {event.base_version}, but applied {version}"
         self.require(event.base_version == version, fault, position)
         first = event.learner_step - event.inner_steps
-        fault = f"{event.learner} submits from step {first} on, but applied at step {anchor}"
+        fault = (
+            f"{event.learner} submits from step {first} on, but applied at step {applied_at_step}"
+        )
         carries = ledger.opening.run.adoption.carry  # then earlier steps are submitted again
-        self.require(first >= anchor or carries, fault, position)
+        self.require(first >= applied_at_step or carries, fault, position)
 
 
 class VersionsNeverDecrease(Invariant):
@@ -299,6 +333,7 @@ class VersionsNeverDecrease(Invariant):
     name = "no version back"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that each version which a learner reports as applied exists, and is no older."""
         event = envelope.event
         if not isinstance(event, DeltaOffered | LearnerLeft) or not event.adopted:
             return
@@ -320,6 +355,10 @@ class QuarantinedForStrikes(Invariant):
     name = "quarantined for strikes"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a learner is expelled (quarantined) only for enough bad deltas, for good.
+
+        Each bad delta is a strike, worth STRIKE_POINTS. Only a quarantine may lower the quorum.
+        """
         event = envelope.event
         position = envelope.position
         match event:
@@ -328,7 +367,8 @@ class QuarantinedForStrikes(Invariant):
                 strikes = ledger.config.gates.strikes
                 points = learner.penalty_points
                 fault = f"{event.learner} is quarantined with {points} penalty points"
-                self.require(0 < strikes * STRIKE_POINTS <= points, fault, position)
+                is_enabled = strikes > 0
+                self.require(is_enabled and points >= strikes * STRIKE_POINTS, fault, position)
                 fault = (
                     f"incarnation {event.incarnation} of {event.learner} is quarantined; "
                     f"{learner.incarnation} is the newest"
@@ -358,7 +398,7 @@ def _may_change_quorum(ledger: Ledger, quorum: int) -> bool:
     configured = ledger.config.quorum
     learners = ledger.learners.values()
     is_valid_change = 1 <= quorum <= configured and quorum != ledger.quorum
-    if ledger.rules == 1 or not is_valid_change:
+    if ledger.rules < protocol_version.WITH_QUORUM_CHANGES or not is_valid_change:
         return False
     if quorum > ledger.quorum:
         return quorum <= sum(learner.is_live and learner.has_contributed for learner in learners)
@@ -372,6 +412,7 @@ class CountersIncrease(Invariant):
     name = "counters grow"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks the step and token counts in a learner's message against what it has trained."""
         event = envelope.event
         position = envelope.position
         if isinstance(event, LearnerLeft):
@@ -411,7 +452,11 @@ class TokensAddUp(Invariant):
     name = "fates add up"
 
     def check_state(self, ledger: Ledger, state: RunState) -> None:
-        """Compares the state's token counts with the ledger."""
+        """Checks that the syncer's state accounts for every token that a learner has trained.
+
+        For each fragment, a token has one outcome, such as merged or dropped. The `ledger` is an
+        independent count.
+        """
         for name, learner in state.learners.items():
             trained = ledger.learners[name].tokens
             fault = f"{name}: the state has {learner.tokens_trained} tokens, the ledger {trained}"

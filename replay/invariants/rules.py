@@ -25,7 +25,7 @@ Offers = Mapping[int, DeltaOffered] | Mapping[int, PendingDelta]
 
 
 def self_test_fault(event: SyncerTookOver, expected: bytes) -> str:
-    """A syncer's merge arithmetic gives the known answer."""
+    """Describes a new leader's wrong result of the merge self-test, or returns ""."""
     if event.self_test == expected:
         return ""
     return (
@@ -35,7 +35,11 @@ def self_test_fault(event: SyncerTookOver, expected: bytes) -> str:
 
 
 def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
-    """A window holds deltas for its fragment, one per learner; a quorum answered its round."""
+    """Describes what is wrong with the deltas that a round has selected, or returns "".
+
+    They must be pending deltas of its fragment, one per learner, and at least `quorum` of them must
+    have been sent for this round.
+    """
     known = [offers[position] for position in event.offers if position in offers]
     if len(known) < len(event.offers) or any(offer.fragment != event.fragment for offer in known):
         return (
@@ -51,7 +55,10 @@ def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
 
 
 def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> str:
-    """A merge takes or leaves out each delta of its closed window once, and takes a quorum."""
+    """Describes what is wrong with a merge's use of its deltas, or returns "".
+
+    It must take or leave out each selected delta (`window`, by position) once, and take a quorum.
+    """
     judged = sorted((*event.contributions, *(offer.position for offer in event.left_out)))
     if not window:
         return f"round {event.round} has no closed window to merge"
@@ -66,7 +73,11 @@ def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> st
 
 
 def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> str:
-    """A merge is abandoned only when fewer deltas of its window than the quorum are usable."""
+    """Describes why a merge should not have been abandoned, or returns "".
+
+    It may be only if fewer of the selected deltas (`window`, by position) than the quorum are
+    usable.
+    """
     left_out = {offer.position for offer in event.left_out}
     has_duplicates = len(left_out) < len(event.left_out)
     if not window or not left_out <= set(window) or has_duplicates:
@@ -78,7 +89,7 @@ def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> 
 
 
 def version_fault(event: FragmentMerged, version: int, merges: int) -> str:
-    """A merge increments its fragment's `version` and the run's `merges` by one."""
+    """Describes a merge that does not increment `version` and `merges` by one, or returns ""."""
     if (event.version, event.step) == (version + 1, merges + 1):
         return ""
     return (
@@ -97,7 +108,7 @@ def close_fault(event: RunClosed, merges: int, versions: Sequence[int], tokens: 
 
 
 def final_model_fault(event: LearnerLeft, closed: RunClosed | None) -> str:
-    """A learner that finishes holds the model that the run closed with."""
+    """Describes a learner that finished without the run's final model, or returns ""."""
     if event.reason != "finished":
         return ""
     if closed is None:
@@ -113,7 +124,11 @@ def final_model_fault(event: LearnerLeft, closed: RunClosed | None) -> str:
 def token_fault(
     learner: str, fragment: int, outcomes: Mapping[str, int], trained: int, merged: int
 ) -> str:
-    """Tokens by outcome add up to those `trained`; those counted as merged are in merges."""
+    """Describes a mistake in the accounting of a learner's tokens, or returns "".
+
+    The tokens by outcome must add up to those `trained`, and those counted as merged must equal the
+    tokens that merges really had, `merged`.
+    """
     where = f"tokens of learner {learner}, fragment {fragment}"
     if sum(outcomes.values()) != trained or min(outcomes.values()) < 0:
         return f"{where}: {dict(outcomes)} does not add up to {trained}"

@@ -70,9 +70,11 @@ class BoundedState(Invariant):
     name = "bounded state"
 
     def check_state(self, state: RunState) -> None:
-        """Counts everything that could accumulate."""
+        """Checks that no collection in the syncer's state has grown beyond its limit."""
         learners = len(state.learners)
         fragments = len(state.fragments)
+        # A learner can have two deltas per fragment: one being merged, and one waiting. The limit
+        # on superseded ones is only generous.
         for what, count, limit in (
             ("offers", len(state.offers), 2 * learners * fragments),
             ("rounds", len(state.rounds), fragments),
@@ -80,6 +82,7 @@ class BoundedState(Invariant):
             ("unreported superseded offers", len(state.superseded), 64 + 8 * learners * fragments),
         ):
             self.require(count <= limit, f"{count} {what}; the limit is {limit}", state.position)
+        # A span is a range of a learner's tokens whose outcome in a fragment is still open.
         for learner in state.learners.values():
             spans = max(len(account.spans) for account in learner.accounts)
             fault = f"{learner.id} has {spans} spans of unsettled tokens; the limit is {SPANS_MAX}"
@@ -104,7 +107,7 @@ class SnapshotRoundTrip(Invariant):
     name = "snapshot is the state"
 
     def check_state(self, opening: Opening, state: RunState) -> None:
-        """Encodes and decodes the state."""
+        """Checks that encoding the state as a snapshot and decoding it gives an equal state."""
         try:
             decoded = decode_state(opening, encode_state(state))
         except BlobCorrupt as error:
@@ -119,7 +122,10 @@ class StateMatchesLedger(Invariant):
     name = "state as told"
 
     def check_state(self, ledger: Ledger, state: RunState) -> None:
-        """Compares state and ledger after the same events."""
+        """Checks that the syncer's state agrees with the ledger, which is computed independently.
+
+        The state calls a learner's message number `said`, and its penalty points `marks`.
+        """
         state_head = (state.position, state.digest, state.fence, state.step, state.versions)
         versions = tuple(ledger.versions)
         ledger_head = (ledger.position, ledger.digest, ledger.fence, ledger.step, versions)
@@ -147,6 +153,7 @@ class ClosedWithCurrentState(Invariant):
     name = "closed as it stood"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a run closes with its true counts, after notice, and trains no more."""
         event = envelope.event
         position = envelope.position
         if isinstance(event, RunClosed):
@@ -198,12 +205,16 @@ class AcknowledgedIsRecorded(Invariant):
         attempted: Mapping[bytes, int],
         acknowledged: Mapping[bytes, int],
     ) -> None:
-        """Compares the tape's digests, in order, with the writers' own logs (digest: position)."""
+        """Checks that no acknowledged record is lost, and that every record was sent by a syncer.
+
+        `records` are the tape's digests in order. The other two are what the writers noted, as
+        positions by digest.
+        """
         recorded = set(records)
         for digest, position in acknowledged.items():
             fault = "an acknowledged record is missing from the tape"
             self.require(digest in recorded, fault, position)
-        for position, digest in enumerate(records[1:], 2):
+        for position, digest in enumerate(records[1:], start=2):  # no syncer writes the first
             self.require(digest in attempted, "a record that no syncer sent", position)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from replay.invariants import protocol_version
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from streams.codec import digest_of, encode_envelope
@@ -26,6 +27,8 @@ from streams.events import (
     sender_of,
 )
 
+OPENING_POSITION = 1  # of RunOpened
+
 
 class OneChain(Invariant):
     """The tape is one chain of digests that starts with RunOpened and has no gap or fork."""
@@ -33,6 +36,7 @@ class OneChain(Invariant):
     name = "one chain"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a record continues the hash chain, and that only the first opens the run."""
         position = envelope.position
         previous = ledger.digest if ledger.position else genesis_digest(ledger.opening.run.name)
         follows = position == ledger.position + 1 and envelope.previous == previous
@@ -41,7 +45,7 @@ class OneChain(Invariant):
         self.require(is_intact, "a record's digest is not that of its bytes", position)
         is_opening = isinstance(envelope.event, RunOpened)
         fault = "RunOpened must be the first event and occur once"
-        self.require(is_opening == (position == 1), fault, position)
+        self.require(is_opening == (position == OPENING_POSITION), fault, position)
 
 
 class FencesIncrease(Invariant):
@@ -50,6 +54,7 @@ class FencesIncrease(Invariant):
     name = "fences grow"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that only the leading syncer writes. A fence is a leader's term number."""
         position = envelope.position
         event = envelope.event
         if isinstance(event, SyncerTookOver):
@@ -57,7 +62,7 @@ class FencesIncrease(Invariant):
             self.require(is_next, f"fence {event.fence} after {ledger.fence}", position)
             fault = f"{envelope.writer} writes a takeover of {event.syncer}"
             self.require(event.syncer == envelope.writer, fault, position)
-        elif position > 1:
+        elif position > OPENING_POSITION:
             is_leader = (envelope.fence, envelope.writer) == (ledger.fence, ledger.writer)
             fault = (
                 f"written by {envelope.writer} under fence {envelope.fence}; the leader is "
@@ -76,6 +81,7 @@ class InboxMessagesOnce(Invariant):
         self._cursors: dict[str, tuple[str, int]] = {}
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that the messages of each inbox reach the tape in order, and none twice."""
         source = envelope.source
         if source is None:
             return
@@ -100,6 +106,11 @@ class LearnerMessagesOnce(Invariant):
         self._last_numbers: dict[tuple[str, int], int] = {}
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that the sequence numbers (`said`) of each sender's messages only increase.
+
+        A sender is one incarnation of a learner, or one (`life`) of another client (`speaker`). An
+        event with the number 0 was made by the syncer itself.
+        """
         event = envelope.event
         match event:
             case DeltaRefused() if event.reason.startswith("old incarnation"):
@@ -137,6 +148,7 @@ class MessagesFromOwnLearner(Invariant):
     name = "own words"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a learner's event came through an inbox, and from that very learner."""
         position = envelope.position
         event = envelope.event
         source = envelope.source
@@ -178,6 +190,11 @@ class IncarnationsInOrder(Invariant):
         self._nonces: dict[str, list[bytes]] = {}
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks each start of a learner's process (an incarnation), and each reported loss of one.
+
+        A join must continue the learner's counters, keep its number (`slot`), have a new random
+        `nonce`, and name only versions that exist.
+        """
         position = envelope.position
         event = envelope.event
         if isinstance(event, LearnerLost):
@@ -203,7 +220,10 @@ class IncarnationsInOrder(Invariant):
         self.require(exist, f"{name} joins with versions that do not exist", position)
 
     def _check_lost(self, ledger: Ledger, event: LearnerLost, position: int) -> None:
-        """Checks that a lost learner was there, and a silent one silent for long enough."""
+        """Checks that a learner is declared lost only while present, and not too early.
+
+        For silence it must count as live; for a quarantine it need only not have left.
+        """
         learner = ledger.learners.get(event.learner)
         is_silent = event.reason == "silent"
         is_newest = learner is not None and learner.incarnation == event.incarnation
@@ -225,6 +245,12 @@ class CheckpointIsOnTape(Invariant):
         self._checkpoints: dict[int, tuple[str, str]] = {}  # position: learner and place
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a joining learner's optimizer state comes from a recorded checkpoint.
+
+        The join's `moments` name that checkpoint by tape position, and say where it was read and
+        whose it is: the learner's own, borrowed from another, or none ("zero"). Another learner's
+        checkpoint can be read only from the store.
+        """
         position = envelope.position
         event = envelope.event
         if isinstance(event, CheckpointStored | CheckpointWritten) and ledger.uses_disks:
@@ -233,7 +259,8 @@ class CheckpointIsOnTape(Invariant):
         if isinstance(event, LearnerJoined):
             moments = event.moments
             owner, place = self._checkpoints.get(moments.position, (None, None))
-            if moments.position == 1 and ledger.opening.parent is not None:
+            if moments.position == OPENING_POSITION and ledger.opening.parent is not None:
+                # In a fork, the opening names the checkpoints of the parent run.
                 owner, place = _inherited_from(ledger, event)
             source = {None: "zero", event.learner: "own"}.get(owner, "borrowed")
             is_source_right = moments.source == source or not ledger.uses_disks
@@ -258,6 +285,7 @@ class OldRulesGetNothingNew(Invariant):
     name = "old rules stay"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a run of protocol version 1 or 2 uses nothing that version 3 introduced."""
         event = envelope.event
         match event:
             case CheckpointWritten():
@@ -271,7 +299,8 @@ class OldRulesGetNothingNew(Invariant):
             case _:
                 return
         fault = f"{event.kind} has something of rules 3 in a run of rules {ledger.rules}"
-        self.require(ledger.rules >= 3 or not is_new, fault, envelope.position)
+        is_allowed = ledger.rules >= protocol_version.WITH_DISKS_AND_PATCHES
+        self.require(is_allowed or not is_new, fault, envelope.position)
 
 
 class DataCursorContinues(Invariant):
@@ -280,6 +309,10 @@ class DataCursorContinues(Invariant):
     name = "data go on"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a learner which joins continues its data where it last reported to be.
+
+        In a fork, a learner's first join continues where it was in the parent run.
+        """
         event = envelope.event
         if not isinstance(event, LearnerJoined):
             return

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from decodiloco.merge.order import VersionName
 from decodiloco.store.keys import blobs_made_by, key_of_offer
 from decodiloco.store.run.named_blobs import blobs_named_by
+from replay.invariants import protocol_version
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import BlobHorizon
@@ -43,12 +44,18 @@ class VersionsStoredInTurn(Invariant):
             self._check_stored(ledger, event, envelope.position)
 
     def _check_merged(self, ledger: Ledger, event: FragmentMerged, position: int) -> None:
-        """Checks how a merge is stored, and that the fragment's last stored version is recent."""
-        expected = "patch" if ledger.rules >= 6 else "whole"
+        """Checks that a merge is stored as its protocol version demands: whole, or as a patch.
+
+        With patches, a whole version is stored only every `store_every_versions`, and may be at
+        most one such interval late. The blobs that it must then have are noted in `_unstored`.
+        """
+        stores_patches = ledger.rules >= protocol_version.WITH_REBUILT_VERSIONS
+        expected = "patch" if stores_patches else "whole"
         fault = f"a merge of rules {ledger.rules} is stored as {event.stored}"
         self.require(event.stored == expected, fault, position)
         if event.stored == "whole":
             return
+        # Without a quantized patch, the merge has stored the parameters themselves.
         parameters = event.parameters if event.patch else None
         self._unstored[event.fragment, event.version] = parameters, event.momentum, event.residual
         newest = self._newest.get(event.fragment, ledger.opening.versions[event.fragment])
@@ -57,7 +64,11 @@ class VersionsStoredInTurn(Invariant):
         self.require(is_near or bool(ledger.closing_at), fault, position)
 
     def _check_stored(self, ledger: Ledger, event: VersionStored, position: int) -> None:
-        """Checks that a stored version is as it was merged, and may replace the one it names."""
+        """Checks that a version which is stored whole has the blobs that its merge recorded.
+
+        To save space it may replace the previous stored version, except that every fourth must
+        last.
+        """
         what = f"version {event.version} of fragment {event.fragment}"
         named = event.parameters, event.momentum, event.residual
         is_as_merged = named == self._unstored.get((event.fragment, event.version))
@@ -67,9 +78,10 @@ class VersionsStoredInTurn(Invariant):
         if not event.replaces:
             return
         fault = f"{what} replaces version {event.replaces}"
-        is_successor = event.replaces == newest < event.version
+        is_successor = event.replaces == newest and event.version > newest
         self.require(is_successor, f"{fault}; the newest stored one is {newest}", position)
         lasting_versions = LASTING_EVERY * ledger.config.store_every_versions
+        # Adding the fragment's number makes the fragments take turns.
         is_lasting = (event.replaces + event.fragment) % lasting_versions == 0
         self.require(not is_lasting, f"{fault}, which must last", position)
 
@@ -84,17 +96,19 @@ class PromisedStatesCanBeRebuilt(Invariant):
     name = "states can be rebuilt"
 
     def __init__(self, run: str) -> None:
+        """Prepares to track the blobs from which the versions that retention keeps are rebuilt."""
         super().__init__()
         self.position = 0
         self._run = run
         self._horizon = BlobHorizon()
         self._deltas: dict[int, Blob] = {}  # by position
         self._merges: dict[Version, tuple[int, FragmentMerged]] = {}  # each with its position
-        self._stored: set[Version] = set()
-        self._needs: dict[str, tuple[int, str]] | None = None  # by key: bytes, and what needs it
+        self._stored: set[Version] = set()  # those that are stored whole
+        # A cache of the needed blobs, by key: bytes, and what needs it.
+        self._needs: dict[str, tuple[int, str]] | None = None
 
     def add(self, envelope: Envelope) -> None:
-        """Takes the next record."""
+        """Notes which deltas, merges and whole versions exist after the next record."""
         self.position = envelope.position
         event = envelope.event
         match event:
@@ -112,7 +126,7 @@ class PromisedStatesCanBeRebuilt(Invariant):
                 self._horizon = self._horizon.after(envelope)
             case _:
                 return
-        self._needs = None
+        self._needs = None  # the cache is out of date
 
     def promised(self) -> list[FragmentMerged]:
         """The merges whose versions retention promises, oldest first."""
@@ -130,9 +144,10 @@ class PromisedStatesCanBeRebuilt(Invariant):
     def check_store(
         self, size: Callable[[str], int | None], is_excused: Callable[[str], bool]
     ) -> None:
-        """Checks a store that is as new as the last record.
+        """Checks that the store has every blob that is needed to rebuild the kept versions.
 
-        Only a patch or a stored outer state can be excused, since the deltas replace it.
+        `size` gives a blob's bytes in the store. A patch or an outer optimizer's state may be
+        missing if it `is_excused`, since merging the deltas again recreates it.
         """
         for key, (size_bytes, user) in self._needed().items():
             if ("-patch-" in key or "/outer/" in key) and is_excused(key):
@@ -149,6 +164,7 @@ class PromisedStatesCanBeRebuilt(Invariant):
 
     def _find_needs(self) -> Iterator[tuple[Blob, str]]:
         """Yields each blob that must be in the store, with a description of what needs it."""
+        # Runs that store merges as patches keep the reports of all merges.
         for _, merge in self._merges.values():
             if merge.stored == "patch":
                 yield blobs_made_by(self._run, merge)["report"], f"merge {merge.step}"
