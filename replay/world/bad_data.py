@@ -52,8 +52,12 @@ def poison_offer(how: str, run: str, offer: DeltaOffered, store: BlobStore) -> D
 
 
 def _corrupt_delta(how: str, delta: Arrays) -> Arrays:
-    """The delta with the corruption `how`. It may change the given arrays."""
-    # Where one tensor is changed, it is a quantized one if there is any.
+    """Returns the delta with the corruption `how`, or as it is if `how` concerns only its blob.
+
+    It may change the given arrays.
+    """
+    # Some corruptions change one tensor: the first by name, and a large one if there is any, since
+    # codecs quantize only those.
     name = min(delta, key=lambda name: (delta[name].size <= SMALL_TENSOR_ELEMENTS_MAX, name))
     array = delta[name]
     match how:
@@ -99,38 +103,38 @@ def _forge_blob(how: str, blob: PreparedBlob) -> PreparedBlob:
 
 
 def malformed_messages(draws: Draws, learners: Iterable[str]) -> Iterator[RawMessage]:
-    """Bytes that are no message, and a valid one under another sender's name."""
+    """Yields invalid inbox messages as sender, kind and payload, which a syncer must refuse."""
     names = [*learners, "stranger"]
     valid = encode_event(_checkpoint("stranger", 1))
     for payload in (
         b"",
-        b"\xc1",
+        b"\xc1",  # the one byte that MessagePack never uses
         draws["bytes"].randbytes(40),
         valid[: len(valid) // 2],
         valid + b"\x00",
-        pack([9, "checkpoint_stored", {}]),
-        pack([1, "fragment_merged", {}]),
-        pack([1, "checkpoint_stored", {"learner": "stranger"}]),
-        b"\x91" * 200,
-        b"\x00" * 20_000,
-        valid,
+        pack([9, "checkpoint_stored", {}]),  # an unknown format version
+        pack([1, "fragment_merged", {}]),  # a kind that only syncers write
+        pack([1, "checkpoint_stored", {"learner": "stranger"}]),  # fields are missing
+        b"\x91" * 200,  # deeply nested arrays
+        b"\x00" * 20_000,  # oversized
+        valid,  # but perhaps under another sender's name
     ):
         yield draws["sender"].choice(names), "checkpoint_stored", payload
 
 
 def false_messages(draws: Draws, opening: Opening) -> Iterator[RawMessage]:
-    """Well-formed messages with impossible values."""
+    """Yields well-formed messages of a lying learner, each with a value that cannot be true."""
     name = "liar"
     layout = opening.layout.digest
     versions = (0,) * opening.run.fragments
     region = opening.run.regions[0]
-    far = 2**53
+    huge = 2**53
     messages: list[LearnerMessage] = [
-        _join(name, layout, region, (far,) * len(versions)),
-        _join(name, bytes(32), region, versions),
+        _join(name, layout, region, (huge,) * len(versions)),  # versions that do not exist
+        _join(name, bytes(32), region, versions),  # another model
         _join(name, layout, "nowhere", versions),
         _join(name, layout, region, versions).model_copy(update={"learner_step": 7}),
-        _join(name, layout, region, (*versions, 0)),
+        _join(name, layout, region, (*versions, 0)),  # one fragment too many
         _offer(name, 1, draws),
         _checkpoint(name, 1),
         LearnerLeft(
@@ -139,8 +143,8 @@ def false_messages(draws: Draws, opening: Opening) -> Iterator[RawMessage]:
             said=1,
             seen=0,
             reason="asked",
-            learner_step=far,
-            tokens_trained=far,
+            learner_step=huge,
+            tokens_trained=huge,
             cursor=b"",
             adopted=(),
             digest=b"",
@@ -151,7 +155,7 @@ def false_messages(draws: Draws, opening: Opening) -> Iterator[RawMessage]:
 
 
 def _join(name: str, layout: bytes, region: str, versions: tuple[int, ...]) -> LearnerJoined:
-    """A join message of a new learner, with these claims about the run."""
+    """Builds the join message of a new learner with these claims, and dummy values otherwise."""
     return LearnerJoined(
         learner=name,
         slot=3,
@@ -182,7 +186,7 @@ def _checkpoint(name: str, incarnation: int) -> CheckpointStored:
 
 
 def _offer(name: str, incarnation: int, draws: Draws) -> DeltaOffered:
-    """An offer whose numbers are drawn from the edges of their ranges, and beyond."""
+    """Builds a delta submission whose numbers are at the edges of their ranges, or beyond."""
     return DeltaOffered(
         learner=name,
         incarnation=incarnation,

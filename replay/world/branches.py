@@ -10,6 +10,8 @@ import math
 from collections.abc import Iterator, Mapping
 
 from decodiloco.config import RunConfig
+from replay.invariants import protocol_version
+from replay.invariants.tape import OPENING_POSITION
 from replay.world.fault_plan import FAULT_KINDS
 from streams import events
 
@@ -161,28 +163,33 @@ RULES_6_POINTS: dict[str, tuple[str, ...]] = {
 
 
 def points_of(role: str, rules: int = 6) -> tuple[str, ...]:
-    """The points of a role in a run of these rules."""
+    """The names of the places in its code at which a fault may kill a process of this role.
+
+    `rules` is the run's protocol version; later versions have more such places.
+    """
     points = POINTS[role]
-    if rules >= 3:
+    if rules >= protocol_version.WITH_DISKS_AND_PATCHES:
         points += RULES_3_POINTS[role]
-    if rules >= 6:
+    if rules >= protocol_version.WITH_REBUILT_VERSIONS:
         points += RULES_6_POINTS[role]
     return points
 
 
 def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
-    """The branches that an event on the tape shows."""
+    """Yields the names of the rare situations that an event shows, for the coverage report."""
     match event:
         case events.DeltaOffered():
             if math.isnan(event.loss):
                 yield "an offer has no loss"
             if event.residuals:
                 yield "a delta holds residuals"
+            # A residual, the quantization error of an earlier delta, was carried over a restart: an
+            # incarnation is the position of its join.
             if any(position < event.incarnation for position in event.residuals):
                 yield "a life goes on with residuals"
             if event.adopted and run.adoption.carry:
                 yield "a learner carries its work over"
-        case events.LearnerJoined() if event.moments.position == 1:
+        case events.LearnerJoined() if event.moments.position == OPENING_POSITION:
             yield f"a fork restores a checkpoint of its parent: {event.moments.place}"
         case events.LearnerJoined() if event.moments.source == "borrowed":
             yield "a learner borrows optimizer state"
@@ -194,10 +201,11 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
             yield "a merge is abandoned"
         case events.QuorumChanged():
             yield f"the quorum changes: {event.reason}"
-        case events.SettingsChanged() if event.said:
+        case events.SettingsChanged() if event.said:  # only a sent message has a number
             yield "an operator changes the settings"
         case events.SettingsChanged():
-            yield f"the settings change: {'more' if 'room' in event.reason else 'fewer'} bytes"
+            has_spare_bandwidth = "room" in event.reason
+            yield f"the settings change: {'more' if has_spare_bandwidth else 'fewer'} bytes"
         case events.WindowClosed(reason="all awaited answered"):
             yield "a window does not wait for a learner"
         case _:
@@ -205,7 +213,7 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
 
 
 def _retention_branches(event: events.Event, run: RunConfig) -> Iterator[str]:
-    """The branches of storing versions and deleting blobs that an event shows."""
+    """Yields the names of the rare situations in storing and deleting that an event shows."""
     match event:
         case events.StoreSwept():
             yield "a store is swept"
@@ -214,12 +222,17 @@ def _retention_branches(event: events.Event, run: RunConfig) -> Iterator[str]:
         case events.VersionStored():
             if event.replaces:
                 yield "a stored version is replaced"
-            if (event.version + event.fragment) % run.store_every_versions:
+            # Every n-th version is stored. The offset makes the fragments take turns.
+            is_scheduled = (event.version + event.fragment) % run.store_every_versions == 0
+            if not is_scheduled:
                 yield "a version is stored out of turn"
 
 
 def required_branches(seeds: int) -> list[str]:
-    """The branches that a campaign of so many seeds must take."""
+    """The names of the rare situations that must occur when so many seeds are simulated.
+
+    A few seeds may miss them by chance, so more is required the more seeds there are.
+    """
     required: list[str] = []
     if seeds >= SEEDS_ENOUGH:
         required += [*LOGGED_BRANCHES.values(), *OBSERVED_BRANCHES]

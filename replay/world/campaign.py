@@ -73,7 +73,10 @@ class Campaign:
 def play_seed(
     seed: int, wanted: Sequence[str] | None = None, merges: int = MERGES, folder: Path | None = None
 ) -> WorldOutcome:
-    """Plays one seed with the `wanted` faults. With a folder, a run that fails is saved in it."""
+    """Simulates the run that a seed draws, with the `wanted` faults or else all of its own.
+
+    If an invariant breaks and a folder is given, the run is saved there.
+    """
     world = World(draw_scenario(seed, wanted, merges))
     outcome = world.play()
     if outcome.broken and folder:
@@ -89,9 +92,10 @@ def run_campaign(
     report: ReportProgress,
     merges: int = MERGES,
 ) -> Campaign:
-    """Plays all seeds, in so many processes, and shrinks the first that fail.
+    """Simulates a run for each seed in so many processes, and sums up the outcomes.
 
-    The branches that must be taken are required only if no faults are named.
+    The first failing seeds are reduced to the faults that they need. Unless particular faults are
+    `wanted`, it also lists the rare situations (`branches`) that should have occurred and did not.
     """
     campaign = Campaign()
     hasher = blake3()
@@ -166,15 +170,15 @@ def shrink(scenario: WorldScenario, outcome: WorldOutcome) -> WorldScenario:
     It tries to drop all faults, then each half, each quarter, and so on down to single ones.
     """
     assert outcome.broken is not None
-    kept = tuple(fault for fault in scenario.faults if fault.at_seconds <= outcome.seconds)
+    needed = tuple(fault for fault in scenario.faults if fault.at_seconds <= outcome.seconds)
     tries = 0
     events = 0
-    size = len(kept)  # of the run of faults that is dropped
-    start = 0
-    while size and kept:
+    drop_count = len(needed)
+    drop_start = 0
+    while drop_count and needed:
         if tries >= SHRINK_TRIES_MAX or events >= SHRINK_EVENTS_MAX:
             break
-        without = (*kept[:start], *kept[start + size :])
+        without = (*needed[:drop_start], *needed[drop_start + drop_count :])
         world = World(replace(scenario, faults=without))
         tried = world.play(outcome.seconds + SHRINK_LATER_SECONDS)
         tries += 1
@@ -183,13 +187,13 @@ def shrink(scenario: WorldScenario, outcome: WorldOutcome) -> WorldScenario:
         if invariant == TIME_LIMIT:
             break
         if invariant == outcome.broken.invariant:
-            kept = without
+            needed = without
         else:
-            start += size
-        if start >= len(kept):
-            size //= 2
-            start = 0
-    return replace(scenario, faults=kept)
+            drop_start += drop_count
+        if drop_start >= len(needed):
+            drop_count //= 2
+            drop_start = 0
+    return replace(scenario, faults=needed)
 
 
 def save_record(world: World, folder: Path) -> Path:

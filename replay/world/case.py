@@ -19,6 +19,7 @@ from decodiloco.config.settings import RetentionConfig
 from decodiloco.config.training import TrainingConfig
 from decodiloco.operate.fork_point import NEWEST
 from decodiloco.protocol.pace import quantile
+from replay.invariants import protocol_version
 from replay.world.bad_data import CORRUPTIONS
 from replay.world.branches import RULES_6_POINTS, points_of
 from replay.world.fault_plan import (
@@ -132,21 +133,27 @@ def seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> fl
 
 
 def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
-    """About how long it takes until K learners have answered: with few fast ones it sets the pace.
+    """Estimates the time between merges if waiting for the quorum's answers is what limits it.
 
-    An automatic overlap of rounds is counted as none.
+    Rounds that overlap share that time. An automatic overlap is counted as none.
     """
-    steps = sorted(learner.step_seconds for learner in learners)
+    step_times = sorted(learner.step_seconds for learner in learners)
+    slowest_needed_seconds = step_times[run.quorum - 1]
+    download_and_upload_seconds = 2 * learners[0].transfer_seconds  # all have about the same
     overlap = 1 if run.window.overlap == "auto" else min(run.window.overlap, run.fragments)
-    return (steps[run.quorum - 1] + 2 * learners[0].transfer_seconds) / overlap
+    return (slowest_needed_seconds + download_and_upload_seconds) / overlap
 
 
 def draw_scenario(
     seed: int, faults: Sequence[str] | None = None, merges: int = MERGES
 ) -> WorldScenario:
-    """The scenario of a seed, with all faults that it draws or only the named ones.
+    """Draws a simulated run from a seed: its settings, its machines and its faults.
 
-    Each aspect has a generator of its own, so that a new one changes no earlier draw.
+    With `faults`, it has only the named ones. Each aspect has a random generator of its own, so
+    that a new aspect changes no earlier draw.
+
+    `rules` is the run's protocol version. A seed starts at 1 or 2, and is raised by chance to later
+    versions, each of which brings the settings that it has introduced.
     """
     random = Random(f"case {seed}")
     retention_random = Random(f"retention {seed}")
@@ -161,7 +168,7 @@ def draw_scenario(
     run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": codecs})
     mergers = Random(f"mergers {seed}").choice((0, 0, 1, 2))
     rules = Random(f"rules {seed}").choice((1, 2, 2, 2))
-    rows = 0
+    rows = 0  # of the model's large tensors, which only the codecs of rules 3 need
     cache_mb = 1000  # `auto` would depend on the machine
     has_rules_6 = Random(f"rules 6 {seed}").random() < RULES_6_SHARE
     rules_3_random = Random(f"{seed} few bytes")
@@ -183,6 +190,7 @@ def draw_scenario(
             rules = 7
             run = _draw_rules_7(rules_7_random, run, merges)
         run = _draw_rules_6(Random(f"history {seed}"), run, merges)
+    may_idle = rules >= protocol_version.WITH_IDLE_TENSORS
     scenario = WorldScenario(
         seed=seed,
         merges=merges,
@@ -196,13 +204,16 @@ def draw_scenario(
         rows=rows,
         cache_mb=cache_mb,
         fork=_draw_fork(Random(f"fork {seed}"), merges, len(learners)),
-        idle=_draw_idle(Random(f"idle {seed}"), merges, learners) if rules >= 4 else None,
+        idle=_draw_idle(Random(f"idle {seed}"), merges, learners) if may_idle else None,
     )
     return replace(scenario, faults=draw_faults(scenario, faults))
 
 
 def _draw_idle(random: Random, merges: int, learners: Sequence[LearnerConfig]) -> IdlePlan | None:
-    """Perhaps idles a part of the model: on all learners or most, early or in mid-run."""
+    """Draws a period in which part of the model gets no gradient, or None for most seeds.
+
+    It affects all learners or most of them, from the start or from early in the run.
+    """
     if random.random() >= IDLE_SHARE:
         return None
     names = [learner.id for learner in learners]
@@ -218,7 +229,7 @@ def _draw_idle(random: Random, merges: int, learners: Sequence[LearnerConfig]) -
 
 
 def _draw_fork(random: Random, merges: int, learners: int) -> ForkPlan | None:
-    """Perhaps plans a fork: of the live or the closed run, with or without a rollback."""
+    """Draws when and how a new run is forked from the simulated one, or None for most seeds."""
     if random.random() >= FORKS_SHARE:
         return None
     return ForkPlan(
@@ -231,12 +242,18 @@ def _draw_fork(random: Random, merges: int, learners: int) -> ForkPlan | None:
 
 
 def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
-    """The run with the codecs and limits of rules 3, and mostly with checkpoints on disks."""
+    """Returns the run with random values for the settings that protocol version 3 introduced.
+
+    These are the 4-bit and 2-bit codecs, and the limits for adapting to slow connections.
+    """
     delta = random.choice(("q4", "q4", "q2"))
     fragment = random.choice(("q4", "q4", "q2", "fp32"))
     codecs = CodecsConfig.model_validate({"delta": delta, "fragment": fragment})
-    if random.random() < 0.3:  # without residuals a checkpoint is smaller, and uploaded earlier
+    if (
+        random.random() < 0.3
+    ):  # without error feedback, checkpoints are small enough to upload sooner
         codecs = codecs.model_copy(update={"feedback": False})
+    # The default settings put checkpoints on the learners' disks instead of in the store.
     training = run.training if random.random() < 0.2 else TrainingConfig()
     adapt = AdaptConfig(
         codecs=random.random() < 0.7,
@@ -249,9 +266,10 @@ def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
 
 
 def _draw_rules_6(random: Random, run: RunConfig, merges: int) -> RunConfig:
-    """The run with retention and stored versions of rules 6.
+    """Returns the run with random values for the settings that protocol version 6 introduced.
 
-    Their limits are so small that 40 merges replace stored versions, and outgrow a history of 1 MB.
+    These say how much history the store keeps, and how often a whole version is stored. They are so
+    small that even a run of 40 merges has to delete and replace blobs.
     """
     pins = {random.randint(1, merges) for _ in range(random.choice((0, 1, 3)))}
     retention = RetentionConfig(
@@ -277,9 +295,13 @@ def _draw_rules_7(random: Random, run: RunConfig, merges: int) -> RunConfig:
 def _with_slow_links(
     run: RunConfig, learners: tuple[LearnerConfig, ...]
 ) -> tuple[LearnerConfig, ...]:
-    """Slows the first half's transfers to a few rounds each, so that the run adapts to them."""
-    steps = sorted(learner.step_seconds for learner in learners)
-    step_seconds = steps[int(run.window.pace_quantile * (len(steps) - 1))]
+    """Gives half of the learners a connection so slow that the run has to adapt to it.
+
+    One transfer then takes as long as 2.5 rounds, up to a limit.
+    """
+    step_times = sorted(learner.step_seconds for learner in learners)
+    # The learner at this quantile sets the pace: a round every inner_steps / fragments steps.
+    step_seconds = step_times[int(run.window.pace_quantile * (len(step_times) - 1))]
     seconds = min(SLOW_SECONDS_MAX, 2.5 * step_seconds * run.inner_steps / run.fragments)
     half = len(learners) // 2
     return (
@@ -291,7 +313,11 @@ def _with_slow_links(
 def _draw_run_and_learners(
     random: Random, merges: int, retention: RetentionConfig
 ) -> tuple[RunConfig, tuple[LearnerConfig, ...]]:
-    """A run that ends when it is asked to, or by itself a while after so many merges."""
+    """Draws a run's settings and learners, and how the run ends.
+
+    Half of the runs end only on request. The others have a limit on merges or on tokens, which they
+    reach some time after `merges` merges.
+    """
     run = _draw_run(random, retention)
     learners = _draw_learners(random, run)
     tokens_per_second = sum(learner.tokens / learner.step_seconds for learner in learners)
@@ -308,7 +334,10 @@ def _draw_run_and_learners(
 
 
 def _draw_run(random: Random, retention: RetentionConfig) -> RunConfig:
-    """Draws the settings that runs of all rules have, with short time-outs."""
+    """Draws the settings that every protocol version has, with short time-outs.
+
+    A value that is listed twice is drawn twice as often.
+    """
     fragments = random.choice((1, 2, 3, 4, 6))
     learners_min = random.choice((1, 2, 4))
     settings: dict[str, Any] = {
@@ -353,6 +382,7 @@ def _draw_learners(random: Random, run: RunConfig) -> tuple[LearnerConfig, ...]:
     slow = random.choice((0, 1, count // 2, count // 2, count - 1))
     return tuple(
         LearnerConfig(
+            # l0 to l9, then m0 and m1: these sort in the order of their numbers.
             id=f"l{number}" if number < 10 else f"m{number - 10}",
             region=random.choice(run.regions),
             step_seconds=random.uniform(0.9, 1.1) * (random.choice((3, 8)) if number < slow else 1),
@@ -369,14 +399,15 @@ def draw_faults(scenario: WorldScenario, names: Sequence[str] | None) -> tuple[F
     A named kind that the seed does not draw is injected once. Each fault has its own random
     generator, so leaving some out does not change the others.
     """
+    # Each seed enables its own fraction of the fault kinds, as in swarm testing.
     kinds_fraction = Random(f"swarm {scenario.seed}").choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8))
     plan = []
     for kind in FAULT_KINDS:
         if kind in NEED_MERGERS and not scenario.mergers:
             continue
-        if kind in NEED_RULES_3 and scenario.rules < 3:
+        if kind in NEED_RULES_3 and scenario.rules < protocol_version.WITH_DISKS_AND_PATCHES:
             continue
-        if kind in NEED_RULES_6 and scenario.rules < 6:
+        if kind in NEED_RULES_6 and scenario.rules < protocol_version.WITH_REBUILT_VERSIONS:
             continue
         random = Random(f"{kind} {scenario.seed}")
         is_drawn = scenario.seed != 0 and random.random() < kinds_fraction  # seed 0 has no faults
@@ -393,28 +424,35 @@ def _draw_fault(scenario: WorldScenario, name: str, number: int) -> Fault:
     """Draws when a fault begins, how long it lasts, and its choices."""
     kind = FAULT_KINDS[name]
     random = Random(f"{name} {number} {scenario.seed}")
+    # Faults happen within the first `fault_seconds`, of which none takes more than 40 %.
     seconds = min(random.uniform(kind.seconds_min, kind.seconds_max), 0.4 * scenario.fault_seconds)
     at_seconds = random.uniform(3.0, scenario.fault_seconds - seconds - 1.0)
     if name in AT_THE_START:
         at_seconds = 0.0
-    draw = random.getrandbits(48)
-    return Fault(name, number, at_seconds, seconds, draw, _draw_choices(random, scenario, name))
+    fault_seed = random.getrandbits(48)
+    return Fault(
+        name, number, at_seconds, seconds, fault_seed, _draw_choices(random, scenario, name)
+    )
 
 
 def _draw_choices(random: Random, scenario: WorldScenario, kind: str) -> tuple[str, ...]:
-    """Draws what a fault of this kind hits: a kill point, a corruption, or settings."""
+    """Draws the details of a fault: where a process is hit, a corruption, or setting keys.
+
+    The result is empty for a kind without details, and for a kill that may hit anywhere.
+    """
     match kind:
         case "kill-learner" | "kill-syncer" | "kill-merger" | "pause-merger":
-            # Half of them wait for one certain point, as some are far rarer than others.
+            # Half of these faults wait for one named point in the code, as some are rarely reached.
             _, _, role = kind.partition("-")
             points = points_of(role, scenario.rules)
-            if scenario.rules >= 6:  # fewer seeds can reach these
+            if scenario.rules >= protocol_version.WITH_REBUILT_VERSIONS:
+                # Few seeds have this protocol version, so its own points are drawn more often.
                 points += 3 * RULES_6_POINTS[role]
             return (random.choice(points),) if random.random() < 0.5 else ()
         case "poison-delta":
             return (random.choice(CORRUPTIONS),)
         case "set" | "set-at-takeover" | "set-at-closing":
-            keys = sorted(possible_values(scenario.run, 0))
+            keys = sorted(possible_values(scenario.run, merge=0))
             return tuple(sorted(random.sample(keys, random.randint(1, 3))))
         case _:
             return ()

@@ -17,7 +17,7 @@ from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
-from replay.invariants import InvariantChecker
+from replay.invariants import InvariantChecker, protocol_version
 from replay.invariants.state import AcknowledgedIsRecorded, FinishedWithFinalModel, ReferenceFold
 from replay.world import invariants
 from replay.world.branches import branches_of
@@ -56,13 +56,18 @@ class WorldChecks:
         branches: Counter[str],
         reference: ReferenceFold | None,
     ) -> None:
+        """Creates all invariants of one simulated run, and the notes that they need.
+
+        `branches` counts the rare situations that occur. `reference` is a second implementation of
+        the run's state machine, to compare with.
+        """
         self.blobs = blobs
         self.damaged_keys: set[str] = set()
         self.lost_versions: dict[str, int] = {}  # the positions of their merges, by key
         self.records: list[Envelope] = []
         self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
         self.traffic = TrafficChecks(self.tape, self.records, blobs, branches, self.damaged_keys)
-        self.points = VersionPoints()
+        self.points = VersionPoints()  # further places at which a process may be killed
         self.stale_verdicts = StaleVerdictsAreRare(self.tape.ledger, branches)
         self.had_fault = False
         self.is_log_lost = False
@@ -77,13 +82,14 @@ class WorldChecks:
         self._norms = invariants.HonestNormsPass()
         self._offers = invariants.OffersAreWellFormed()
         self._settings = SettingsFollowTheRound()
-        self._started_early: set[Process] = set()
+        self._started_early: set[Process] = set()  # before the run was created
         self._branches = branches
-        self._uploads: dict[tuple[greenlet, str], str] = {}
+        # To check that a merge which is repeated gives the same blobs:
+        self._uploads: dict[tuple[greenlet, str], str] = {}  # the last key, by thread and kind
         self._inputs: dict[greenlet, MergeInputs] = {}
         self._merged_by: dict[MergeInputs, Process] = {}
         self._merged_keys: dict[tuple[MergeInputs, str], str] = {}
-        self._different_merge = ""
+        self._different_merge = ""  # describes a difference, until it is raised
 
     @property
     def position(self) -> int:
@@ -110,12 +116,17 @@ class WorldChecks:
         return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
-        """Checks a record at the moment it is stored, and counts the branches that it shows."""
+        """Checks all invariants as the server stores a record, and counts rare situations.
+
+        It also raises what `on_put` has found since the last record.
+        """
         event = envelope.event
         if envelope.position <= self.position:
             fault = f"{envelope.writer} wrote over a record; {self.position} were acknowledged"
             AcknowledgedIsRecorded().require(False, fault, envelope.position)
         self.records.append(envelope)
+        # These need the ledger of the earlier records, so they precede `tape.check`, which adds to
+        # it.
         self._residuals.check(self.tape.ledger, envelope)
         self._losses.check(self.tape.ledger, envelope)
         self._offers.check(self.tape.ledger, envelope)
@@ -124,7 +135,9 @@ class WorldChecks:
             self.stale_verdicts.check(self.tape.ledger, envelope)
         self.points.on_record(self.tape.ledger, envelope)
         self.tape.check(envelope)
-        if isinstance(event, HorizonRaised | VersionStored):  # a version may need older blobs now
+        # These events change what retention promises. The store must still have every blob from
+        # which a promised version is rebuilt.
+        if isinstance(event, HorizonRaised | VersionStored):
             self.tape.promises.check_store(self.blobs.size, self.damaged_keys.__contains__)
         if isinstance(event, StoreSwept):
             self.tape.promises.check_store(self.blobs.size, partial(self._is_repairable, event))
@@ -133,7 +146,7 @@ class WorldChecks:
         self._settings.on_record(envelope)
         for branch in branches_of(event, self.tape.state.config):
             self._branches[branch] += 1
-        if isinstance(event, SyncerTookOver) and event.fence > 1:
+        if isinstance(event, SyncerTookOver) and event.fence > 1:  # not the first leader
             self.require_fault(f"{event.syncer} takes over")
         if isinstance(event, LearnerLost) and event.reason != "quarantined":
             self.require_fault(f"learner {event.learner} is declared lost")
@@ -151,9 +164,9 @@ class WorldChecks:
         self._settings.on_step(self.tape.state.opening.run, merge, settings, self.position)
 
     def on_warning(self, name: str, text: str) -> None:
-        """Requires a fault for a warning of a syncer or a merger, unless it is true without one."""
+        """Checks that a syncer or merger warns only after a fault, or of something that is true."""
         state = self.tape.state
-        if text.startswith("waiting for learners"):  # the others still load the model
+        if text.startswith("waiting for learners"):  # true while too few have joined
             is_true = len(state.learners) < max(state.config.quorum, state.config.learners_min)
         elif text.startswith("the store's budget of"):
             is_true = bool(self._branches["a horizon follows the bytes of the history"])
@@ -215,19 +228,21 @@ class WorldChecks:
             self.traffic.on_read(process, key, size_bytes)
 
     def on_put(self, process: Process, key: str, blob: bytes) -> None:
-        """Notes an upload, and compares the blobs of a merge that is made more than once.
+        """Notes an upload, in order to check that a merge which is repeated gives the same blobs.
 
-        A thread uploads parameters and momentum, the report that names the inputs, and then patch
-        and residual; from rules 6 on, only the report and what learners fetch. A difference is
-        raised with the next record: here the process would catch it.
+        A merging thread uploads the parameters ("global") and the momentum ("outer"), then the
+        report, then patch and residual. Only the report names the merge's inputs, so the earlier
+        blobs are compared when it comes. A difference is raised with the next record, since the
+        uploading process would catch an error raised here.
         """
         thread = getcurrent()
         kind = blob_kind(key)
-        if kind == "doctor":
+        if kind == "doctor":  # a learner's probe of its latency
             return
         if process.machine.role == "learner":
             self.traffic.on_put(process, key, len(blob))
-        elif ("stored", key) in self.points:  # it has the digest that its merge has recorded
+        elif ("stored", key) in self.points:
+            # A whole version, stored after its merge. The tape already has its digest.
             if process.machine.role == "merger":
                 self._branches["a merger stores a version"] += 1
         elif kind in ("global", "outer"):
@@ -235,35 +250,41 @@ class WorldChecks:
         elif kind == "report":
             self._inputs[thread] = self._on_report(process, decode_report(blob))
             for earlier in self._kinds_before_report():
-                self._compare(self._inputs[thread], self._uploads[thread, earlier])
+                self._note_if_output_differs(self._inputs[thread], self._uploads[thread, earlier])
         elif kind in ("patch", "residual"):
-            self._compare(self._inputs[thread], key)
+            self._note_if_output_differs(self._inputs[thread], key)
 
     def _kinds_before_report(self) -> tuple[str, ...]:
         ledger = self.tape.ledger
-        if ledger.rules < 6:
+        if ledger.rules < protocol_version.WITH_REBUILT_VERSIONS:
             return "global", "outer"
         return ("global",) if ledger.opening.run.codecs.fragment == "fp32" else ()
 
     def _on_report(self, process: Process, report: Report) -> MergeInputs:
-        """Counts the branches that a merge's report shows, and returns the merge's inputs."""
+        """Counts who has made a merge and whether it is a repetition, for the coverage report.
+
+        Returns what identifies the merge: its round, and the tape positions of its deltas.
+        """
         inputs = (report.round, *(contributor.position for contributor in report.contributors))
         is_merger = process.machine.role == "merger"
         if is_merger:
             self._branches["a merger merges"] += 1
             if self.tape.state.versions[report.fragment] >= report.version:
                 self._branches["a merger merges what is merged already"] += 1
-        first = self._merged_by.get(inputs)
-        if first is not None:
+        earlier = self._merged_by.get(inputs)
+        if earlier is not None:
             self._branches["a merge is made twice"] += 1
-            are_both_mergers = is_merger and first.machine.role == "merger"
-            if are_both_mergers and first.machine != process.machine:
+            are_both_mergers = is_merger and earlier.machine.role == "merger"
+            if are_both_mergers and earlier.machine != process.machine:
                 self._branches["two mergers store the same"] += 1
         self._merged_by[inputs] = process
         return inputs
 
-    def _compare(self, inputs: MergeInputs, key: str) -> None:
-        """Notes a difference if the same inputs gave another blob before: a key has the digest."""
+    def _note_if_output_differs(self, inputs: MergeInputs, key: str) -> None:
+        """Notes an error if a merge of the same inputs has uploaded another blob of this kind.
+
+        Comparing keys is enough, since a key contains the digest of its blob.
+        """
         output = inputs, blob_kind(key)
         if output in self._merged_keys:
             self.tape.same_bytes.checked += 1

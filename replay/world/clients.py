@@ -31,7 +31,11 @@ class WorldClients:
         self._has_sent_final = False
 
     def run_evaluator(self, second: int = 1) -> None:
-        """Sends evaluations, and heartbeats until that of the final model is on the tape."""
+        """Plays one second of a scripted evaluator, and schedules the next.
+
+        It sends a heartbeat each second and an evaluation now and then. It stops once its
+        evaluation of the final model is on the tape.
+        """
         cluster = self._cluster
         if self._has_sent_final and self._sent["evaluator"] in self._recorded_evaluations():
             return
@@ -59,7 +63,7 @@ class WorldClients:
         self._put(HardshipInjected(**sender, hardship=kind, target=name, seed=seed))
 
     def _evaluate(self) -> None:
-        """Sends an evaluation of the newest merge; now and then twice."""
+        """Sends a dummy evaluation of the newest model, sometimes twice to test deduplication."""
         ledger = self._cluster.checks.tape.ledger
         self._has_sent_final = ledger.closed is not None
         message = EvaluationReported(
@@ -70,7 +74,9 @@ class WorldClients:
             loss=1.0,
             dataset_digest=bytes(32),
         )
-        for _ in range(2 if message.said % DUPLICATE_EVERY == 0 else 1):
+        self._put(message)
+        sequence_number = message.said
+        if sequence_number % DUPLICATE_EVERY == 0:
             self._put(message)
 
     def _recorded_evaluations(self) -> list[int]:

@@ -58,6 +58,10 @@ class WorldCluster:
     def __init__(
         self, scenario: WorldScenario, checks: WorldChecks, branches: Counter[str]
     ) -> None:
+        """Creates the simulated servers, machines and disks; no process is started yet.
+
+        `branches` counts the rare situations that occur, for the coverage report.
+        """
         self.scenario = scenario
         self.opening = checks.tape.ledger.opening
         self.checks = checks
@@ -70,7 +74,7 @@ class WorldCluster:
             *(Machine(name, "syncer", scenario.merge_seconds) for name in scenario.syncers),
             *(Machine(name, "merger", scenario.merge_seconds) for name in scenario.mergers),
             *(
-                Machine(learner.id, "learner", 0.0, learner.transfer_seconds)
+                Machine(learner.id, "learner", transfer_seconds=learner.transfer_seconds)
                 for learner in scenario.learners
             ),
         ]
@@ -82,7 +86,7 @@ class WorldCluster:
         self.models: dict[Process, ToyModel] = {}
         self.last_offers: dict[Process, DeltaOffered] = {}
         self.poisoned: list[tuple[str, str]] = []  # a learner, and how its deltas are corrupted
-        self.traps: list[Callable[[Process, str], None]] = []  # faults that wait at a point
+        self.traps: list[Callable[[Process, str], None]] = []  # faults that wait for a process
         self._processes: list[Process] = []
 
     def running(self, role: Role | None = None) -> list[Process]:
@@ -99,11 +103,12 @@ class WorldCluster:
 
     def start(self, machine: Machine) -> None:
         """Starts a process, even if one of this name is running."""
-        earlier = sum(process.machine.name == machine.name for process in self._processes)
-        draws = Draws(f"{self.scenario.seed} {machine.name} {earlier}")
+        earlier_starts = sum(process.machine.name == machine.name for process in self._processes)
+        draws = Draws(f"{self.scenario.seed} {machine.name} {earlier_starts}")
         process = Process(self.scheduler, machine, draws, self)
         is_doubled = any(other.machine == machine for other in self.running())
         if machine.name in self.disks and is_doubled:
+            # The two delete each other's files, which excuses later warnings about this disk.
             self.disks[machine.name].mishaps.add("shared")
         self._processes.append(process)
         self.checks.on_start(process)
@@ -133,7 +138,10 @@ class WorldCluster:
             trap(process, point)
 
     def on_log(self, process: Process, level: str, event: str, **fields: object) -> None:
-        """Writes a process's log line, counts its branch, and has a warning checked."""
+        """Handles a line that a process logs: saves it, and checks that a warning has a cause.
+
+        Some lines show a rare situation, which is counted in `branches`.
+        """
         if process.loop.is_dead:
             return
         name = process.machine.name
@@ -141,13 +149,15 @@ class WorldCluster:
         self.write_log(name, f"{level}: {event} {fields or ''}")
         if branch := LOGGED_BRANCHES.get(event) or LOGGED_BRANCHES.get(f"{role} {event}"):
             self.branches[branch] += 1
-        if event == "leaves because the run is silent":  # within `step`, unseen by the loop
+        # A learner leaves like this from within `Session.step`, where `_train` cannot see it.
+        if event == "leaves because the run is silent":
             self.checks.on_leaving(cast(int, fields["incarnation"]))
         if level == "info":
             return
         if role == "learner":
             self.checks.traffic.on_warning(process, event, str(fields.get("reason")))
         elif not event.startswith(ABOUT_SLOW_LEARNERS):
+            # Checked outside the process, which would catch the error of a broken invariant.
             self.scheduler.call_later(0.0, self.checks.on_warning, name, event)
 
     def on_exit(self, process: Process, error: Exception | None) -> None:
@@ -166,7 +176,10 @@ class WorldCluster:
             self.scheduler.call_later(RESTART_SECONDS, self.ensure_running, machine)
 
     def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        """As `up` does, restarts the syncers that have exited with the run if they are needed."""
+        """Restarts the syncers of a closed run if the sender of a heartbeat still needs one.
+
+        `decodiloco up` does the same, for example for an evaluator that has a result to record.
+        """
         if not needs_syncer(heartbeat):
             return
         for machine in self.machines:
@@ -217,11 +230,16 @@ class WorldCluster:
                 process.run(append_opening(config, tensors, tape, store, process.host))
 
     def _train(self, process: Process, config: Config, backends: Backends) -> None:
-        """A user's training loop."""
+        """Runs a learner as a user's training loop would, until the run ends or it is stopped.
+
+        `process.reach` marks a place at which a fault may kill the process. The scenario may idle a
+        part of the model for a while, so that it gets no gradient.
+        """
         learners = {learner.id: learner for learner in self.scenario.learners}
         learner = learners[process.machine.name]
         model = self.scenario.model(process.draws["noise"].getrandbits(32))
-        for parameter in model.parameters():  # or its first join would download nothing
+        # A learner whose parameters equal the run's initial ones would not download them.
+        for parameter in model.parameters():
             parameter.data += 1
         optimizer = torch.optim.SGD(model.parameters())
         with join(config, learner.id, model, optimizer, backends) as session:
@@ -229,21 +247,24 @@ class WorldCluster:
             self.checks.traffic.on_joined(process, session.incarnation)
             process.reach("joined")
             batch = session.cursor or 0
-            first = next(model.parameters())
+            first_parameter = next(model.parameters())
             plan = self.scenario.idle
             was_idle = False
             while not session.finished and not process.is_asked_to_stop:
                 self.checks.on_settings_read(session.clock.step, session.settings)
                 process.compute("step", learner.step_seconds)
                 batch += 1
-                optimizer.state[first]["step"] = batch
+                # The optimizer never steps. This gives it a state to checkpoint, and to lose.
+                optimizer.state[first_parameter]["step"] = batch
                 is_idle = plan is not None and plan.applies(learner.id, session.clock.step)
                 if was_idle and not is_idle:
                     self.branches["idle tensors begin to work"] += 1
                 was_idle = is_idle
                 loss = model.train_step(plan if is_idle else None) * process.machine.loss_factor
                 session.step(learner.tokens, loss, cursor=batch)
-                if not optimizer.state.get(first):  # healing resets the optimizer
+                if not optimizer.state.get(
+                    first_parameter
+                ):  # the session has reset it after a bad delta
                     self.branches["a learner refreshes all to heal"] += 1
                 self.checks.traffic.on_stepped(process)
                 process.reach("stepped")

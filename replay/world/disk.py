@@ -69,10 +69,11 @@ class WorldDiskClient:
         self._observer = observer
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
+        """Writes a blob in virtual time. A fault may kill the process right afterwards."""
         self._check_space()
         blob = b"".join(JoinedParts(parts))
         self._process.compute("disk write", WRITE_SECONDS[blob_kind(key)])
-        self._check_space()
+        self._check_space()  # the disk may have filled up during the write
         self._observer.on_disk_put(self._process, key)
         self._disk.replace(key, blob)
         self._process.reach(f"{blob_kind(key)} written")

@@ -17,6 +17,7 @@ from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.formats.tensors import Floats, read_tensors
 from decodiloco.store.keys import outer_key, patch_key
+from replay.invariants import protocol_version
 from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from replay.world import bad_data
@@ -90,7 +91,11 @@ class ActiveFault:
         self._call_later = cluster.scheduler.call_later
 
     def actions(self) -> dict[str, Callable[[], None]]:
-        """What each kind of fault does when it begins."""
+        """The function that begins each kind of fault, by the kind's name.
+
+        `_set(target, attribute, faulty, healthy)` and `_add(list, items)` make changes that are
+        undone when the fault ends. `_set_trap` acts when a process reaches a place in its code.
+        """
         cluster = self._cluster
         choice = self._draws["action"].choice
         network = cluster.network
@@ -99,15 +104,15 @@ class ActiveFault:
         learners = cluster.running("learner")
         disks = list(cluster.disks.values())
         return {
-            "kill-learner": lambda: self._trap("learner", self._kill_at),
-            "kill-syncer": lambda: self._trap("syncer", self._kill_at),
-            "kill-merger": lambda: self._trap("merger", self._kill_at),
+            "kill-learner": lambda: self._set_trap("learner", self._kill_at),
+            "kill-syncer": lambda: self._set_trap("syncer", self._kill_at),
+            "kill-merger": lambda: self._set_trap("merger", self._kill_at),
             "kill-all": lambda: self._kill(cluster.running()),
             "site-loss": lambda: self._kill(learners[::2]),
             "no-quorum": lambda: self._kill(learners[cluster.opening.run.quorum - 1 :]),
             "pause-learner": lambda: self._pause(self._machine("learner").name),
             "pause-syncer": lambda: self._pause(self._machine("syncer").name),
-            "pause-merger": lambda: self._trap("merger", self._pause_at),
+            "pause-merger": lambda: self._set_trap("merger", self._pause_at),
             "old-syncer": lambda: self._pause(cluster.checks.tape.state.leader),
             "slow-learner": lambda: self._slow("learner"),
             "slow-syncer": lambda: self._slow("syncer"),
@@ -117,7 +122,7 @@ class ActiveFault:
             "clock-jump": self._jump_clock,
             "cut-one-way": self._cut_one_way,
             "cut-off": lambda: self._cut([choice(machines)], SERVICES),
-            "swizzle": self._swizzle,
+            "swizzle": self._cut_off_in_turns,
             "nats-down": lambda: self._cut(machines, ["nats"]),
             "store-down": lambda: self._cut(machines, ["store"]),
             "nats-hang": lambda: self._hang("nats"),
@@ -184,7 +189,10 @@ class ActiveFault:
         cluster.server.put(region, message.speaker, message.kind, encode_event(message))
 
     def _change_at_takeover(self) -> None:
-        """One change races with the kill, and one waits in the inbox for the next leader."""
+        """Kills the leading syncer, and changes settings just before and while it is down.
+
+        The first change races with the kill, and the second waits in the inbox for the next leader.
+        """
         leader = self._cluster.checks.tape.state.leader
         dying = [
             process for process in self._cluster.running("syncer") if process.machine.name == leader
@@ -194,32 +202,39 @@ class ActiveFault:
         self._call_later(self._draws["again"].uniform(0.1, self._seconds), self._change_settings)
 
     def _change_at_closing(self) -> None:
-        """Changes settings at random while the end is near, and once in the closing pass.
+        """Sends changes of settings around the time at which the run begins to close.
 
-        It outlasts the other faults.
+        It polls the run, even after the other faults have ended. Once the run has its planned
+        merges, it sends a change now and then; once the run is closing, it sends a last one.
         """
         state = self._cluster.checks.tape.state
-        is_near = state.step >= self._cluster.scenario.merges and self._draws["near"].random() < 0.1
+        sends_early = (
+            state.step >= self._cluster.scenario.merges and self._draws["near"].random() < 0.1
+        )
         if state.closing is not None:
             self._cluster.branches["a change comes in the closing pass"] += 1
-        if state.closing is not None or is_near:
+        if state.closing is not None or sends_early:
             self._change_settings()
         if state.closing is None:
             self._call_later(0.3, self._change_at_closing)
 
     # Processes.
 
-    def _trap(self, role: Role, act: Callable[[Process, str], None]) -> None:
-        """Acts on a process of this role at the chosen point, or after it has passed some."""
+    def _set_trap(self, role: Role, act: Callable[[Process, str], None]) -> None:
+        """Arranges for `act` to be called once, when a process of this role reaches a point.
+
+        A point is a named place in a process's code, such as "delta stored". If the fault names
+        one, `act` is called there; otherwise at any point, after a random number have been passed.
+        """
         points = self._choices or points_of(role, self._cluster.scenario.rules)
-        passes = 0 if self._choices else self._draws["passes"].randrange(40)
+        points_to_skip = 0 if self._choices else self._draws["passes"].randrange(40)
 
         def trap(process: Process, point: str) -> None:
-            nonlocal passes
+            nonlocal points_to_skip
             is_at_point = process.machine.role == role and point in points
             if is_at_point and not process.loop.is_dead:
-                passes -= 1
-                if passes < 0:
+                points_to_skip -= 1
+                if points_to_skip < 0:
                     self._cluster.traps.remove(trap)
                     act(process, point)
 
@@ -270,7 +285,7 @@ class ActiveFault:
         link = choice(self._cluster.machines).name, choice(SERVICES), choice(DIRECTIONS)
         self._add(self._cluster.network.cuts, link)
 
-    def _swizzle(self) -> None:
+    def _cut_off_in_turns(self) -> None:
         """Cuts off half of the machines, each for a span of its own."""
         machines = self._cluster.machines
         cuts = self._cluster.network.cuts
@@ -284,25 +299,26 @@ class ActiveFault:
         self._cluster.network.hangs_until[service] = self._cluster.scheduler.now + self._seconds
 
     def _roll_back_log(self, is_empty: bool) -> None:
-        """The server comes up with a shorter tape, and a start script creates the run again.
+        """Simulates a NATS server that restarts with an old copy of the tape, or with none.
 
-        The copy lacks at least one merged round, since the store proves no less. When the fault
-        ends, an operator stops all processes and restores the whole tape.
+        A start script (the "opener") then tries to create the run again. The copy ends before a
+        round that was merged, because the blobs of a merge in the store are what reveals the loss.
+        When the fault ends, all processes are restarted with the whole tape.
         """
         cluster = self._cluster
         tape = self._cluster.server.tape
-        merged = {
+        merged_rounds = {
             record.event.round for record in tape.items if type(record.event) is FragmentMerged
         }
-        ends = [
+        possible_ends = [
             record.position - 1
             for record in tape.items
-            if type(record.event) is RoundOpened and record.event.round in merged
+            if type(record.event) is RoundOpened and record.event.round in merged_rounds
         ]
-        if not ends or cluster.checks.is_log_lost:
+        if not possible_ends or cluster.checks.is_log_lost:
             return
         choice = self._draws["end"].choice
-        position = 0 if is_empty else choice((ends[-1], choice(ends)))
+        position = 0 if is_empty else choice((possible_ends[-1], choice(possible_ends)))
         self._set(cluster.checks, "is_log_lost", True, False)
         self._set(tape, "items", tape.items[:position], tape.items)
         self._set(tape, "audiences", tape.audiences[:position], tape.audiences)
@@ -325,7 +341,11 @@ class ActiveFault:
         disk.damage(self._draws["damage"])
 
     def _damage_next_patch(self) -> None:
-        """Damages the next merge's patch, once that is recorded and before a learner has it."""
+        """Damages the patch of the next merge in the store, before a learner has downloaded it.
+
+        A patch is the compressed difference between two versions of a fragment. The function
+        `damage` is called at each named point of each process, until one has read a merge event.
+        """
         cluster = self._cluster
 
         def damage(process: Process, point: str) -> None:
@@ -342,9 +362,11 @@ class ActiveFault:
         cluster.traps.append(damage)
 
     def _lose_next_version(self) -> None:
-        """Loses the momentum of a stored version, as soon as one can be repaired from its deltas.
+        """Deletes the momentum blob of a stored version, as soon as the run could repair that.
 
-        That needs the deltas to be above every horizon that is under way.
+        A repair merges the version's deltas again. Retention deletes deltas up to a tape position,
+        the horizon, so the version must have been merged after the current and the planned horizon.
+        This is tested each time a process has read a merge event.
         """
         cluster = self._cluster
 
@@ -390,7 +412,10 @@ class ActiveFault:
                 model.values[0] = np.nan
 
     def _blow_up(self) -> None:
-        """Multiplies the parameters of a learner after a few steps, and watches the merged ones."""
+        """Multiplies one learner's parameters, and checks that the merged model stays bounded.
+
+        It happens at the first join or a few steps later. The check runs once a second.
+        """
         cluster = self._cluster
         checks = self._cluster.checks
         versions = VersionReader(checks.blobs)
@@ -404,11 +429,13 @@ class ActiveFault:
                 cluster.traps.remove(blow_up)
                 cluster.write_log(process.machine.name, "blows up")
                 cluster.models[process].values *= self._draws["factor"].choice(BLOW_UP_FACTORS)
-                for second in range(int(self._seconds) if cluster.scenario.rules >= 2 else 0):
-                    self._call_later(second, check_merged)
+                if cluster.scenario.rules >= protocol_version.WITH_SMALL_WINDOW_GUARDS:
+                    for second in range(int(self._seconds)):
+                        self._call_later(second, check_merged)
 
         def check_merged() -> None:
-            if cluster.branches["hardship poison-delta"]:  # two bad learners can be a majority
+            has_other_bad_learner = cluster.branches["hardship poison-delta"] > 0
+            if has_other_bad_learner:  # the two can be a majority
                 return
             # A fork may have inherited a model that had blown up.
             if largest_in(initial_state(cluster.opening)) < PARAMETER_MAX:

@@ -40,15 +40,18 @@ def fork_world(parent: WorldCluster, plan: ForkPlan) -> StoredFork:
     """Forks a simulated run with the code of `decodiloco fork`, and checks what it takes over.
 
     The fork has the newest rules, and the parent's machines, faults and length.
+
+    It starts from the oldest of the last `plan.merges_back` merges whose state is still stored. Its
+    learners continue their data from that merge, or from the newest if the plan skips data.
     """
     checks = parent.checks
     scenario = parent.scenario
-    kept = KeptStates()
+    stored_states = KeptStates()
     newest = checks.tape.state.step
     for envelope in checks.records:
-        kept.add(envelope)
+        stored_states.add(envelope)
     oldest_wanted = max(0, newest - plan.merges_back)
-    step = min(merge for merge in range(oldest_wanted, newest + 1) if kept.has(merge))
+    step = min(merge for merge in range(oldest_wanted, newest + 1) if stored_states.has(merge))
     data_step = newest if plan.skips_data else step
     point = find_fork_point(
         parent.opening, checks.records, NEWEST if step == newest else step, data_step
@@ -68,7 +71,10 @@ def fork_world(parent: WorldCluster, plan: ForkPlan) -> StoredFork:
 
 
 def _store_fork(parent: WorldCluster, plan: ForkPlan, point: ForkPoint) -> MemoryStore:
-    """Writes the fork into a new store, with as far to its end as the parent had from its start."""
+    """Writes the fork's first blobs into a new store, and returns that store.
+
+    Its limits on merges and tokens are moved, so that it runs as long as its parent was to run.
+    """
     state = point.state
     end = parent.scenario.run.end
     blobs = MemoryStore(FORK)
@@ -88,7 +94,10 @@ def _store_fork(parent: WorldCluster, plan: ForkPlan, point: ForkPoint) -> Memor
 
 
 def _inherited_disk(opening: Opening, learner: str, old: WorldDisk) -> WorldDisk:
-    """A learner's disk in the fork: copies of what a real learner links from its old one."""
+    """Creates a learner's disk in a fork, with the files that it inherits from its `old` one.
+
+    A real learner links these files; the simulation copies them.
+    """
     disk = WorldDisk(FORK, learner)
     for old_key, key in inherited_keys(opening, learner):
         # A file that the old disk lost excuses a warning in the fork. Having been full does not.

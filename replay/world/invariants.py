@@ -6,6 +6,7 @@ import re
 from collections import Counter
 
 from decodiloco.store.run.opening import Opening
+from replay.invariants import protocol_version
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from streams.envelope import Envelope
@@ -34,15 +35,21 @@ class StaleVerdictsAreRare(Invariant):
     name = "stale verdicts are rare"
 
     def __init__(self, ledger: Ledger, branches: Counter[str]) -> None:
+        """Prepares to count stale verdicts: deltas of an old version left out for direction."""
         super().__init__()
-        self.quarantined: set[str] = set()  # the learners whose strikes include such a verdict
+        self.quarantined: set[str] = set()  # learners that were expelled, partly for those
         self._ledger = ledger
         self._branches = branches
-        self._judged = 0
+        self._judged = 0  # deltas that were merged or left out
         self._verdicts: Counter[int] = Counter()  # by incarnation
         self._was_quorum_lowered = False
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Counts the deltas that merges leave out as stale, and notes what that has led to.
+
+        It can quarantine an honest learner, and that can lower the quorum. `explains` then excuses
+        the syncer's warnings about both.
+        """
         event = envelope.event
         match event:
             case FragmentMerged() | MergeAbandoned():
@@ -68,7 +75,11 @@ class StaleVerdictsAreRare(Invariant):
         return offer.base_version < ledger.versions[offer.fragment] or position in ledger.carried
 
     def _count(self, event: FragmentMerged | MergeAbandoned, position: int) -> None:
-        """Counts a merge's deltas and its verdicts on direction, and checks their ratio."""
+        """Checks that a merge leaves out honest deltas for their direction only rarely.
+
+        Old protocol versions do so if a delta is stale, that is, based on an older version of the
+        fragment. Later ones must never do so.
+        """
         self._judged += len(event.left_out)
         if isinstance(event, FragmentMerged):
             self._judged += len(event.contributions)
@@ -77,7 +88,8 @@ class StaleVerdictsAreRare(Invariant):
             if not excluded.reason.startswith("direction"):
                 continue
             fault = f"a sound delta of {offer.learner} is left out: {excluded.reason}"
-            self.require(self._ledger.rules < 5, fault, position)
+            is_excused = self._ledger.rules < protocol_version.WITH_AGE_AWARE_DIRECTIONS
+            self.require(is_excused, fault, position)
             if self.is_stale(excluded.position):
                 self._branches["a stale delta points elsewhere"] += 1
                 self._verdicts[offer.incarnation] += 1
@@ -119,7 +131,7 @@ class LossIsNoVerdict(Invariant):
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event = envelope.event
-        if isinstance(event, DeltaRefused) and ledger.rules >= 2:
+        if isinstance(event, DeltaRefused) and ledger.rules >= protocol_version.WITH_ANY_LOSS:
             fault = f"a delta of {event.learner} is refused: {event.reason}"
             self.require("loss" not in event.reason, fault, envelope.position)
 
@@ -132,8 +144,10 @@ class HonestNormsPass(Invariant):
     name = "honest norms pass"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that a merge leaves out no delta as too long, since all learners are honest."""
         event = envelope.event
-        if isinstance(event, FragmentMerged | MergeAbandoned) and ledger.rules >= 4:
+        applies = ledger.rules >= protocol_version.WITH_IDLE_TENSORS
+        if applies and isinstance(event, FragmentMerged | MergeAbandoned):
             extreme = {
                 ledger.offers[excluded.position].learner: excluded.reason
                 for excluded in event.left_out
@@ -150,7 +164,7 @@ class OffersAreWellFormed(Invariant):
     """
 
     name = "offers well formed"
-    _REASONS = ("unknown", "fragment", "counters", "adopted", "held", "residuals")
+    _MALFORMED_REASONS = ("unknown", "fragment", "counters", "adopted", "held", "residuals")
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,13 +172,20 @@ class OffersAreWellFormed(Invariant):
         self._refused_while_leaving: set[int] = set()
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that no delta is refused for a reason that would be a bug in the learner.
+
+        The exception is a learner that is leaving: it does not wait for answers, so after one
+        refusal its next delta may build on a version that the syncer has not heard it apply.
+        """
         event = envelope.event
         if not isinstance(event, DeltaRefused):
             return
         may_lack_base = event.incarnation in self._refused_while_leaving
         if not (may_lack_base and event.reason.startswith("unknown base")):
             fault = f"a delta of {event.learner} is refused: {event.reason}"
-            self.require(not event.reason.startswith(self._REASONS), fault, envelope.position)
+            self.require(
+                not event.reason.startswith(self._MALFORMED_REASONS), fault, envelope.position
+            )
         if event.incarnation in self.leaving:
             self._refused_while_leaving.add(event.incarnation)
 
@@ -180,6 +201,11 @@ class ResidualsMergedOnce(Invariant):
         self._merged_with: dict[int, int] = {}  # residual -> the merged delta that contained it
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        """Checks that the quantization error (residual) of a delta is merged at most once.
+
+        A learner adds that error to a later delta, which names the earlier one by its tape
+        position. The earlier one must be a merged delta of the same learner and fragment.
+        """
         event = envelope.event
         position = envelope.position
         if isinstance(event, DeltaOffered):
@@ -239,13 +265,14 @@ class ForkContinuesParent(Invariant):
     def check_opening(
         self, fork: Opening, parent: Ledger, step: int, data_step: int, position: int
     ) -> None:
-        """Checks a fork's opening against its parent at merge `step`, with the data of `data_step`.
+        """Checks that a fork begins with the state that its parent had after merge `step`.
 
-        The newest merge stands for the end of the tape.
+        Its learners' places in the data (`cursors`) must be those after merge `data_step`. For the
+        parent's newest merge, the state at the end of its tape counts.
         """
         states = self._states | {parent.step: self._state_of(parent)}
         expected = states[step] | {"cursors": states[data_step]["cursors"]}
-        if fork.run.codecs.fragment == "fp32":
+        if fork.run.codecs.fragment == "fp32":  # exact versions leave no quantization error
             expected["residuals"] = {}
         cursors = {name: learner.cursor for name, learner in fork.inherited.items()}
         fork_state = self._state_of(Ledger(fork)) | {"cursors": cursors}

@@ -55,24 +55,28 @@ class WorldScheduler:
         return handle
 
     def run_for(self, seconds: float) -> None:
-        """Runs all callbacks of the next `seconds`. Raises what a callback raises."""
+        """Advances virtual time by `seconds`, running each callback as it comes due.
+
+        Each callback runs with the event loop of its process as asyncio's running loop. What a
+        callback raises is passed on.
+        """
         deadline = self.now + seconds
         ready = self.ready
         timers = self._timers
-        outer = asyncio._get_running_loop()
-        running = outer
-        busy = 0
+        callers_loop = asyncio._get_running_loop()
+        running = callers_loop
+        callbacks_run = 0
         try:
-            while ready or (timers and timers[0][0] <= deadline):
-                busy += 1
-                assert busy < BUSY_CALLBACKS_MAX, "a process spins, and hardly ever waits"
+            while ready or (timers and timers[0][0] <= deadline):  # the earliest timer's time
+                callbacks_run += 1
+                assert callbacks_run < BUSY_CALLBACKS_MAX, "a process spins, and hardly ever waits"
                 if ready:
                     handle = ready.popleft()
                 else:
                     when, _, handle = heappop(timers)
                     if when > self.now:
                         self.now = when
-                if handle.callback is None:
+                if handle.callback is None:  # cancelled
                     continue
                 loop = handle.loop
                 if loop is not None:
@@ -85,7 +89,7 @@ class WorldScheduler:
                 self.now += TICK_SECONDS
                 handle.callback(*handle.args)
         finally:
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(callers_loop)
         self.now = max(self.now, deadline)
 
     def clear_timers(self) -> None:
@@ -99,13 +103,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
     """Runs the calls of `asyncio.to_thread`."""
 
     def __init__(self, scheduler: WorldScheduler, uptime_seconds: float = 0.0) -> None:
+        """Creates a loop on the world's scheduler, whose clock is `uptime_seconds` ahead."""
         super().__init__()
         self.set_debug(False)
         self.held: list[ScheduledCall] | None = None  # what came due while the process is paused
         self.is_dead = False
         self._scheduler = scheduler
         self._uptime_seconds = uptime_seconds
-        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # a set that keeps its order
         self._task_numbers = count()
 
     def __del__(self) -> None:

@@ -60,35 +60,48 @@ class ToyModel(nn.Module):
     """
 
     def __init__(self, fragments: int, seed: int, noise_seed: int = 0, rows: int = 0) -> None:
+        """Creates the parameters as views of one flat array, `values`, which a step updates.
+
+        The array begins with two large tensors of `rows` rows per fragment in all. A 3 x 4 matrix
+        and a 5 x 1 embedding follow for each fragment.
+        """
         super().__init__()
-        large = fragments * rows * COLUMNS
-        size = large + fragments * ELEMENTS
+        large_elements = fragments * rows * COLUMNS
+        size = large_elements + fragments * ELEMENTS
         start, self._goal, self._noise = _shared_arrays(seed, size)
         self.values = start.copy()
         self._offsets = random.Random(noise_seed)
-        moves = np.ones((fragments, ELEMENTS), np.float32)
-        moves[:, -1] = 0
-        moves[0, 12:] = 0
-        self._moves = np.concatenate((np.ones(large, np.float32), moves.reshape(-1)))
+        # A mask that freezes the last row of each embedding and all of the first, so that deltas
+        # have exact zeros.
+        is_trained = np.ones((fragments, ELEMENTS), np.float32)
+        is_trained[:, -1] = 0
+        is_trained[0, 12:] = 0
+        self._is_trained = np.concatenate(
+            (np.ones(large_elements, np.float32), is_trained.reshape(-1))
+        )
         # Each bfloat16 tensor, after the float32 view of `values` in which its step is computed.
         self._rounded: list[tuple[torch.Tensor, torch.Tensor]] = []
         values = torch.from_numpy(self.values)
-        for index, part in enumerate(values[large:].view(fragments, ELEMENTS)):
+        for index, part in enumerate(values[large_elements:].view(fragments, ELEMENTS)):
             matrix = part[:12].view(3, 4)
             column = part[12:].view(5, 1)
-            if index == 1:
+            if index == 1:  # so that the model has mixed precisions
                 column = self._as_bfloat16(column)
             self.register_parameter(f"matrix{index}", nn.Parameter(matrix))
             self.add_module(f"embedding{index}", nn.Embedding(5, 1, _weight=column))
+        # The elements that an `IdlePlan` can name.
         self._parts: dict[str, slice | npt.NDArray[np.intp]] = {"model": slice(size)}
-        if large:
-            table, wide = values[:large].view(-1, COLUMNS).tensor_split([2 * fragments * rows // 3])
-            self._moves[table[:-STILL_ROWS].numel() : table.numel()] = 0
+        if large_elements:
+            # Two thirds of the rows are an embedding table, whose last rows are frozen too.
+            table, wide = (
+                values[:large_elements].view(-1, COLUMNS).tensor_split([2 * fragments * rows // 3])
+            )
+            self._is_trained[table[:-STILL_ROWS].numel() : table.numel()] = 0
             self._parts |= {
-                "large": slice(large),
+                "large": slice(large_elements),
                 "table": slice(table.numel()),
-                "wide": slice(table.numel(), large),
-                "rows": _idle_rows(large),
+                "wide": slice(table.numel(), large_elements),
+                "rows": _idle_rows(large_elements),
             }
             wide = self._as_bfloat16(wide)
             self.table = nn.Embedding(len(table), COLUMNS, _weight=table)
@@ -100,16 +113,21 @@ class ToyModel(nn.Module):
         return rounded
 
     def train_step(self, idle: IdlePlan | None = None) -> float:
-        """Takes one step. The loss is the largest distance, which no summation order changes."""
+        """Moves the parameters a noisy step towards the goal, and returns the loss.
+
+        The loss is the largest distance of an element from the goal: unlike a sum, it is the same
+        on every machine. An `idle` part gets only weight decay. Tensors in bfloat16 are stepped in
+        float32 and rounded again.
+        """
         for exact, rounded in self._rounded:
             exact.copy_(rounded)
         step = self._goal - self.values
-        step *= self._moves
+        step *= self._is_trained
         loss = float(np.maximum.reduce(np.abs(step)))
         offset = self._offsets.randrange(NOISE_OFFSETS)
         step *= PULL
         step += self._noise[offset : offset + step.size]
-        step *= self._moves
+        step *= self._is_trained
         if idle is not None:
             part = self._parts[idle.part]
             step[part] = np.float32(-idle.decay) * self.values[part]

@@ -70,12 +70,13 @@ class Network:
         """
         process.check_alive()
         service, name, timeout_seconds = kind
-        there = self.delay(process, service, name)
-        back = self.delay(process, service, name)
+        request_seconds = self.delay(process, service, name)
+        answer_seconds = self.delay(process, service, name)
+        # A fault may lose the "request" or the "answer", or make the request "late"; else it is "".
         loss = self._draw_loss(process, kind) if self.is_open(process, service, "to") else "request"
         if loss == "late":
-            there += timeout_seconds * (1 + process.draws["overdue"].random())
-        is_in_time = there + back < timeout_seconds
+            request_seconds += timeout_seconds * (1 + process.draws["overdue"].random())
+        is_in_time = request_seconds + answer_seconds < timeout_seconds
         is_answered = not loss and is_in_time and self.is_open(process, service, "from")
 
         def arrive() -> None:
@@ -86,12 +87,12 @@ class Network:
             except Failure as failure:
                 result = failure
             if is_answered:
-                process.loop.call_later(back, settle, result)
+                process.loop.call_later(answer_seconds, settle, result)
             else:
                 self.branches[f"the answer to a call is lost: {kind.name}"] += 1
 
         if loss != "request":
-            self.scheduler.call_later(there, arrive)
+            self.scheduler.call_later(request_seconds, arrive)
         if not is_answered:
             unreachable = StoreUnreachable if service == "store" else ServerUnreachable
             error = unreachable(f"no answer from {service} within {timeout_seconds:.0f} s")

@@ -102,7 +102,11 @@ class WorldTape(_WorldPort):
     """A `Tape`. It also notes which records were sent and which acknowledged."""
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
-        """Sends a batch, passing the kill points around it. Without an answer it is unknown."""
+        """Sends records to the simulated server; the outcome is unknown if no answer comes.
+
+        `reach` marks the places at which a fault may kill the process, and `branches` counts rare
+        situations for the coverage report.
+        """
         for envelope in batch:
             self._process.reach(f"{envelope.event.kind} composed")
         positions = {envelope.digest: envelope.position for envelope in batch}
@@ -141,7 +145,8 @@ class WorldTape(_WorldPort):
         """At the server: appends a batch, and checks that an acknowledged one is stored."""
         self._check_space()
         outcome = self._server.append(batch)
-        if isinstance(outcome, Appended):  # at once: the writer's next record would hide the cause
+        # Checked at once, since the writer's next record would fail in a way that hides the cause.
+        if isinstance(outcome, Appended):
             is_stored = self._server.tape.items[-1] is batch[-1]
             fault = "a batch is acknowledged, but not stored"
             AcknowledgedIsRecorded().require(is_stored, fault, batch[-1].position)
@@ -157,6 +162,7 @@ class WorldInbox(_WorldPort):
         region: str,
         on_send: Callable[[LearnerMessage], LearnerMessage],
     ) -> None:
+        """Connects to a region's inbox. `on_send` sees each message, and may replace it."""
         super().__init__(connection)
         self.region = region
         self._on_send = on_send
@@ -179,7 +185,10 @@ class WorldInbox(_WorldPort):
                 self._process.reach("inbox read")
 
     def _store(self, message: LearnerMessage, payload: bytes) -> int:
-        """At the server: puts a message into the inbox, under a fault perhaps twice."""
+        """Stores a message at the server, and returns its sequence number in the inbox.
+
+        A fault may store it a second time, perhaps much later.
+        """
         self._check_space()
         put = partial(self._server.put, self.region, sender_of(message), message.kind, payload)
         network = self._network
@@ -200,6 +209,7 @@ class WorldHeartbeats(_WorldPort):
         self._on_send = on_send
 
     async def send(self, heartbeat: Heartbeat) -> None:
+        """Publishes a heartbeat after the network's delay; it is lost if the link is cut."""
         self._process.check_alive()
         self._process.has_started = True
         network = self._network
@@ -249,7 +259,11 @@ class WorldCalls(_WorldPort):
             del self._server.handlers[name]
 
     def _forward(self, name: str, request: bytes) -> asyncio.Future[bytes]:
-        """At the server: passes a request on. A paused process handles it when it resumes."""
+        """Passes a request to the process that serves `name`, and returns the future reply.
+
+        The reply never comes if that process is dead or cut off. A paused one answers when it
+        resumes.
+        """
         if name not in self._server.handlers:
             raise ServerUnreachable(f"no responders for {name}")
         callee, handler = self._server.handlers[name]
@@ -285,7 +299,10 @@ class WorldStream[T]:
         self.wake(learner)
 
     def wake(self, learner: str | None = None) -> None:
-        """Wakes the followers that an item for this learner concerns."""
+        """Wakes the readers that wait for a new item, if they can see one for this learner.
+
+        An item of no learner is for all readers, and a reader of no learner sees all items.
+        """
         waiting = self.waiting
         self.waiting = []
         for follower, wake in waiting:
@@ -303,13 +320,16 @@ class WorldServer:
     """
 
     def __init__(self, run: RunConfig, on_record: Callable[[Envelope], None]) -> None:
+        """Creates an empty simulated NATS server. `on_record` sees each record that it stores."""
         self.run = run.name
         self.tape: WorldStream[Envelope] = WorldStream()
         self.inboxes = {region: WorldStream[InboxMessage]() for region in run.regions}
         self.listeners: dict[Process, Callable[[Heartbeat], None]] = {}
         self.handlers: dict[str, tuple[Process, CallHandler]] = {}
+        # Positions by digest, of the records that writers have sent and have had confirmed.
         self.attempted: dict[bytes, int] = {}
         self.acknowledged: dict[bytes, int] = {}
+        # Faults set these two.
         self.duplicates_messages = False
         self.is_full = False
         self._on_record = on_record

@@ -54,13 +54,17 @@ class Process:
     def __init__(
         self, scheduler: WorldScheduler, machine: Machine, draws: Draws, observer: ProcessObserver
     ) -> None:
+        """Creates a simulated process, whose `host` gives its program virtual time and threads.
+
+        `draws` are its seeded random generators. `observer` sees its log lines and its exit.
+        """
         self.machine = machine
         self.draws = draws
         self.has_started = False  # it has sent a heartbeat
         self.is_asked_to_stop = False  # as by SIGTERM
         self.loop = VirtualLoop(scheduler, uptime_seconds=draws["uptime"].uniform(100.0, 10_000.0))
         self.threads = VirtualThreads(self.loop)
-        self.loop.executor = self._executor(4, "default")
+        self.loop.executor = self._executor(count=4, name="default")
         self._scheduler = scheduler
         self._observer = observer
         logger = _ObservedLogger(partial(observer.on_log, self))
@@ -96,9 +100,11 @@ class Process:
         running.result()
 
     def compute(self, work: str, seconds: float, slowness: float = 1.0) -> None:
-        """Blocks a thread for work that takes about so long without faults.
+        """Blocks the calling thread in virtual time, for work that normally takes `seconds`.
 
-        `slowness` is that of a fault outside this machine.
+        Faults multiply that by the machine's slowness, and by `slowness` for a slow store. `work`
+        names the random generator of the jitter. The end of slowed work is noted, since the run is
+        given time to recover only from then on.
         """
         if not seconds:
             return
@@ -213,6 +219,7 @@ class VirtualThreads:
             self._threads.pop().throw(CancelledError)
 
     def _dispatch(self, function: Callable[[], None]) -> None:
+        """Runs a function in an idle greenlet or a new one, until it blocks or returns."""
         if self._loop.is_dead:
             return
         if not self._idle:

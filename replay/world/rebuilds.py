@@ -24,11 +24,13 @@ class ArchiveAllowsDeletions(Invariant):
     name = "archived before deleted"
 
     def __init__(self, opening: Opening, store: BlobStore) -> None:
+        """Prepares to judge deletions by the archive: the part of the tape copied to the store."""
         super().__init__()
         self._run = opening.run.name
         self._store = store
-        self._segments: set[str] = set()  # the keys of those that were read
+        self._segments: set[str] = set()  # the keys of the archive's files that were read
         self._archived: list[Envelope] = []
+        # The two invariants of deletions once more, which see only the archived records.
         self._deletions = DeletesOnlyBelowHorizon(opening.run.retention.checkpoints_kept)
         self._promises = PromisedStatesCanBeRebuilt(self._run)
 
@@ -49,7 +51,7 @@ class ArchiveAllowsDeletions(Invariant):
         return ""
 
     def _read_new_segments(self, records: Sequence[Envelope]) -> None:
-        """Checks that new segments continue the archive, and takes in their records."""
+        """Reads the new files of the tape's archive, and checks them against the live `records`."""
         for name in list_segments(self._store, self._run):
             if name.key in self._segments:
                 continue
@@ -65,7 +67,10 @@ class ArchiveAllowsDeletions(Invariant):
 
 
 def rebuild_promised_states(tape: InvariantChecker, store: BlobStore) -> None:
-    """Checks that a reader with only the store rebuilds every promised version."""
+    """Checks that each model version which retention promises to keep can be read back.
+
+    It uses only the store. A version that is not stored whole is rebuilt from an earlier one.
+    """
     versions = VersionReader(store)
     for merge in tape.promises.promised():
         version = version_name(tape.ledger, merge)

@@ -17,7 +17,11 @@ SPEAKER = "steerer"
 
 
 def possible_values(opened: RunConfig, merge: int) -> dict[str, Sequence[object]]:
-    """The values that an operator may set, by key. None slows the run much; some are refused."""
+    """The values from which a simulated operator picks a change, by the key of the setting.
+
+    `merge` is the run's current merge. No value slows the run much. Some are invalid on purpose, so
+    that the syncer has to refuse them.
+    """
     return {
         "training.lr": (1e-4, 3e-3, 0.01),
         "training.schedule": ("wsd", "linear", "cubic"),
@@ -39,18 +43,18 @@ def possible_values(opened: RunConfig, merge: int) -> dict[str, Sequence[object]
 
 
 def draw_change(draws: Draws, keys: Sequence[str], state: RunState) -> SettingsChanged:
-    """An operator's message with a value for each key."""
+    """Draws an operator's request to change these settings, each to a random value."""
     choices = possible_values(state.opening.run, state.step)
     values = (
         ChangedSetting(key=key, value=as_text(draws[key].choice(choices[key]))) for key in keys
     )
     return SettingsChanged(
         speaker=SPEAKER,
-        round=0,
+        round=0,  # the syncer decides from which round on it applies
         values=tuple(values),
         reason="drawn",
-        life=1 + draws["life"].getrandbits(40),
-        said=1,
+        life=1 + draws["life"].getrandbits(40),  # each request is from a new incarnation
+        said=1,  # and is its first message
     )
 
 
@@ -79,17 +83,19 @@ class SettingsFollowTheRound(Invariant):
                 pass
 
     def on_step(self, opened: RunConfig, merge: int, settings: RunConfig, position: int) -> None:
-        """Checks the learning rate that a learner reads after this merge.
+        """Checks the learning rate in the `settings` that a learner reads after this merge.
 
-        Rounds may be merged out of order, and a learner need not have the earlier merges yet.
+        A change applies from some round on. The rate must be the one in force at this merge's
+        round. Rounds can be merged out of order, so it may also be that of a later round which was
+        merged earlier, if the learner has applied that merge. `opened` has the initial settings.
         """
         merged_round, highest_round = self._rounds.get(merge, (0, 0))
-        before = [
+        rates_so_far = [
             opened.training.lr,
             *(rate for since, rate in self._rates if since <= merged_round),
         ]
         allowed = [
-            before[-1],
+            rates_so_far[-1],
             *(rate for since, rate in self._rates if merged_round < since <= highest_round),
         ]
         fault = f"at merge {merge} a learner reads the lr {settings.training.lr}, not {allowed}"

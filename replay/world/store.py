@@ -40,12 +40,13 @@ class WorldStore:
     """Blobs, and how the store misbehaves at present. Faults set the public attributes."""
 
     def __init__(self, blobs: MemoryStore, network: Network, damaged: set[str]) -> None:
+        """Creates a healthy store. It adds the keys of blobs that faults damage to `damaged`."""
         self.blobs = blobs
         self.network = network
-        self.error_share = 0.0
+        self.error_share = 0.0  # the fraction of requests that fail
         self.slowness = 1.0
         self.is_full = False
-        self.denies = False
+        self.denies = False  # all requests, as with wrong credentials
         self.damages: list[str] = []  # of new deltas: "corrupt", "torn" or "missing"
         self._damaged = damaged
 
@@ -59,18 +60,22 @@ class WorldStore:
         return operation()
 
     def put(self, draws: Draws, key: str, blob: bytes) -> None:
-        """Stores a blob. A fault may refuse it, or damage a new delta; what is damaged stays so."""
+        """Stores a blob, unless a fault refuses it or damages it on the way.
+
+        Uploading a damaged blob again does not repair it. The exception is the outer optimizer's
+        state ("outer"), which a fault deletes in order to see the run store it again.
+        """
         if self.is_full:
             raise StoreUnreachable(f"store {self.blobs.url}: no space left on device")
         if key in self._damaged and blob_kind(key) != "outer":
             return
-        self._damaged.discard(key)  # only a lost version can be stored again
+        self._damaged.discard(key)
         random = draws["damage"]
         may_damage = self.damages and "/delta/" in key and self.blobs.size(key) is None
         if may_damage and draws["is damaged"].random() < FAULT_SHARE:
             self._damaged.add(key)
             blob = damaged_copy(blob, random.choice(self.damages), random)
-        if blob:
+        if blob:  # it is empty if the damage is "missing"
             self.blobs.put(key, [blob])
 
     def lose(self, key: str) -> None:
@@ -104,6 +109,10 @@ class WorldStoreClient:
         observer: StoreObserver,
         points: Mapping[tuple[str, str], str] | None = None,
     ) -> None:
+        """Connects a process to the simulated store.
+
+        `points` names further places at which a fault may kill the process, by operation and key.
+        """
         self.url = store.blobs.url
         self.progress = CallProgress(process.loop.time)
         self._process = process
@@ -120,7 +129,10 @@ class WorldStoreClient:
         self._reach_point_of("stored", key)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """Reads a range. The first of a blob takes a transfer and a request, in virtual time."""
+        """Reads a range of a blob. The range at offset 0 takes the time of the whole download.
+
+        After that range, a fault may kill the process at the points that it reaches.
+        """
         read = partial(self._store.blobs.read, key, start, stop)
         self._process.check_alive()
         if start:  # a later range of a small blob takes no time, but may fail
@@ -143,6 +155,8 @@ class WorldStoreClient:
         return [key for key in self.keys(prefix) if key > prefix + after][:limit]
 
     def delete(self, key: str) -> None:
+        """Deletes a blob once the observer has checked that; a fault may then kill the process."""
+
         def delete() -> None:
             self._observer.on_delete(key)
             self._store.blobs.delete(key)
@@ -184,7 +198,10 @@ class WorldStoreClient:
 
 
 def blob_kind(key: str) -> str:
-    """The part of a key after the name of the run, such as delta; or patch or residual."""
+    """The kind of blob that a key of the form `run/kind/...` names, such as "delta".
+
+    Patches and residuals have no folders of their own, and are told apart by their file names.
+    """
     _, kind, *_ = key.split("/")
     if kind == "global" and "-patch-" in key:
         return "patch"

@@ -42,10 +42,10 @@ class TimeLimit:
             seconds, interval = self._outer_timer
             if seconds:
                 left = seconds - (time.monotonic() - self._began)
-                signal.setitimer(signal.ITIMER_REAL, max(left, 1e-6), interval)
+                signal.setitimer(signal.ITIMER_REAL, max(left, 1e-6), interval)  # 0 would cancel it
 
     def check(self) -> None:
-        """Raises OutOfTime if the time is over."""
+        """Raises OutOfTime if the CPU time is used up, and else restarts the alarm for stalls."""
         if time.thread_time() - self._began_cpu >= self._cpu_seconds:
             self.why_expired = f"did not end within {self._cpu_seconds:g} s of CPU time"
         if self.why_expired:

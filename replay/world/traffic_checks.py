@@ -14,6 +14,7 @@ from typing import NamedTuple
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.keys import checkpoint_key, patch_key
 from replay.invariants import InvariantChecker
+from replay.invariants.tape import OPENING_POSITION
 from replay.world import invariants
 from replay.world.disk import WorldDisk
 from replay.world.process import Process
@@ -77,6 +78,11 @@ class TrafficChecks:
         branches: Counter[str],
         damaged_keys: Collection[str],
     ) -> None:
+        """Creates the invariants of what learners upload, download and restore.
+
+        `records` and `damaged_keys` are live views of the tape and of the blobs that faults have
+        damaged. `branches` counts rare situations for the coverage report.
+        """
         self._disk_use = invariants.DisksSpareDownloads()
         self._budget = invariants.CheckpointsWithinBudget()
         self._reports = invariants.TrafficIsCounted()
@@ -91,7 +97,7 @@ class TrafficChecks:
         self._learners: dict[str, _Learner] = {}
         self._incarnations: dict[Process, _Incarnation] = defaultdict(_Incarnation)
         self._merges: dict[tuple[int, int], FragmentMerged] = {}  # by fragment and version
-        self._needless_download = ""
+        self._needless_download = ""  # describes the first one, until it is raised
 
     def add_disk(self, learner: str, disk: WorldDisk) -> None:
         self._learners[learner] = _Learner(disk)
@@ -102,7 +108,11 @@ class TrafficChecks:
         return self._learners[learner].disk
 
     def on_record(self, envelope: Envelope) -> None:
-        """Checks a learner's reported traffic, and raises a needless download that was seen."""
+        """Checks that a learner reports no more bytes than it was seen to transfer.
+
+        It also raises a needless download that was noted earlier, inside a learner's process, which
+        would have caught the error.
+        """
         event = envelope.event
         match event:
             case FragmentMerged():
@@ -134,9 +144,10 @@ class TrafficChecks:
                     self._reports.require(count == moved[kind], fault, envelope.position)
 
     def on_joined(self, process: Process, incarnation: int) -> None:
-        """Checks that a learner that has joined has read the checkpoint that its join names.
+        """Checks that a learner has restored the very checkpoint that its join event names.
 
-        `incarnation` is 0 if the run was closed.
+        `incarnation` is the tape position of that event, or 0 if the run was closed. The event's
+        `moments` say from which checkpoint the optimizer state came, by tape position and place.
         """
         name = process.machine.name
         known = self._incarnations[process]
@@ -144,6 +155,7 @@ class TrafficChecks:
         known.joined_at = incarnation
         if not (incarnation and self._ledger.uses_disks):
             return
+        # The uploads of earlier incarnations count towards this one's budget for checkpoints.
         earlier = (record.event for record in self._records[:incarnation])
         known.checkpoint_bytes += sum(
             event.manifest.bytes
@@ -152,9 +164,9 @@ class TrafficChecks:
         )
         joined = self._records[incarnation - 1].event
         assert isinstance(joined, LearnerJoined)
-        if joined.moments.position == 1:  # a checkpoint of the fork's parent
+        if joined.moments.position == OPENING_POSITION:  # a fork's opening names its parent's
             fault = f"{name} has read {known.checkpoint_read}, and names {joined.moments!r}"
-            is_named = known.checkpoint_read in list(self._inherited(joined))
+            is_named = known.checkpoint_read in list(self._inherited_checkpoints(joined))
             self._restores.require(is_named, fault, incarnation)
         elif joined.moments.position:
             named = self._records[joined.moments.position - 1].event
@@ -164,17 +176,28 @@ class TrafficChecks:
             fault = f"{name} has read {known.checkpoint_read}, and names {expected}"
             self._restores.require(known.checkpoint_read == expected, fault, incarnation)
 
-    def _inherited(self, joined: LearnerJoined) -> Iterator[tuple[str | None, str]]:
-        """Place and key of the parent's checkpoints that fit what a join in a fork says."""
+    def _inherited_checkpoints(self, joined: LearnerJoined) -> Iterator[tuple[str | None, str]]:
+        """Yields the place and key of each checkpoint that a learner of a fork may have restored.
+
+        These are checkpoints of the parent run. The join event says only whether the optimizer
+        state (`moments`) is the learner's own or another's, and whether it came from disk or store.
+        """
         place = joined.moments.place
         is_own = joined.moments.source == "own"
         for name, learner in self._ledger.opening.inherited.items():
             found = learner.on_disk if place == "disk" else learner.stored
             if found and (name == joined.learner) == is_own:
-                yield place, checkpoint_key(self._run, name, 0, found.manifests[0])
+                yield (
+                    place,
+                    checkpoint_key(self._run, name, 0, found.manifests[0]),
+                )  # a fork starts at step 0
 
     def on_stepped(self, process: Process) -> None:
-        """Raises an upload beyond the budget, since a learner that trains on was not leaving."""
+        """Checks, once a learner has trained on, that its last checkpoint upload was in budget.
+
+        A learner that is leaving may exceed the budget, so this cannot be judged at the upload.
+        `upload_fault` is None without an upload, and "" for one within the budget.
+        """
         known = self._incarnations[process]
         fault = known.upload_fault
         known.upload_fault = None
@@ -183,17 +206,22 @@ class TrafficChecks:
             self._branches["a checkpoint is stored within the budget"] += 1
 
     def on_warning(self, process: Process, text: str, reason: str) -> None:
-        """Checks that a fault explains a learner's warning about a patch or its disk."""
+        """Checks that a learner warns of a bad patch or of its disk only if a fault caused that."""
         name = process.machine.name
         damaged_patches = (key for key in self._damaged_keys if blob_kind(key) == "patch")
         if text.startswith(BAD_PATCH) and any(key in reason for key in damaged_patches):
             return
-        for start, excuses in EXCUSES.items():
-            if text.startswith(start):
-                self._check_disk_use(name, not excuses & self.disk_of(name).mishaps, text)
+        for prefix, excuses in EXCUSES.items():
+            if text.startswith(prefix):
+                is_unexplained = excuses.isdisjoint(self.disk_of(name).mishaps)
+                self._check_disk_use(name, is_unexplained, text)
 
     def on_put(self, process: Process, key: str, size_bytes: int) -> None:
-        """Counts a learner's upload, and notes whether a checkpoint is within the budget."""
+        """Counts the bytes that a learner uploads, and compares its checkpoints with its deltas.
+
+        A learner with a disk may spend only a fraction of its delta bytes on uploading checkpoints.
+        `on_stepped` raises what is noted here.
+        """
         name = process.machine.name
         kind = blob_kind(key)
         learner = self._learners[name]
@@ -204,9 +232,12 @@ class TrafficChecks:
         known.checkpoint_bytes += size_bytes
         spent_bytes = known.checkpoint_bytes
         delta_bytes = learner.moved["deltas_up"]
+        # A learner that counts as lost, and cannot write a checkpoint to its disk, has no other way
+        # to show that it is alive.
+        must_upload = learner.was_lost and "full" in learner.disk.mishaps
         if DELTA_BYTES_PER_CHECKPOINT_BYTE * spent_bytes <= delta_bytes:
             known.upload_fault = ""
-        elif not (learner.was_lost and "full" in learner.disk.mishaps):  # its only sign of life
+        elif not must_upload:
             known.upload_fault = (
                 f"{name} uploads {spent_bytes} beside {delta_bytes} bytes of deltas"
             )
@@ -222,7 +253,11 @@ class TrafficChecks:
             known.checkpoint_read = "store", key
 
     def on_request(self, process: Process, key: str) -> None:
-        """Notes a learner's request for a whole version if patches would have been enough."""
+        """Notes an error if a learner downloads a whole fragment where patches would do.
+
+        A patch is the small difference from one version to the next; "global" blobs are whole
+        versions. Any past fault of the learner's disk excuses the download.
+        """
         name = process.machine.name
         known = self._incarnations[process]
         if blob_kind(key) != "global":
@@ -236,12 +271,16 @@ class TrafficChecks:
             self._check_disk_use(name, is_needless, f"downloads {key}, and holds version {held}")
 
     def on_disk_put(self, process: Process, key: str) -> None:
-        """Notes the version that a learner writes to its disk, and counts the patches in it."""
+        """Notes which version of a fragment a learner writes to its disk.
+
+        For the coverage report, it infers how many patches (differences between versions) the
+        learner has applied to reach it.
+        """
         if blob_kind(key) != "global":
             return
         fragment, version = _version_of(key)
         self._incarnations[process].versions[fragment] = version
-        # A whole download removes the older versions first.
+        # A learner erases older versions before it downloads a whole one, which gives 0 patches.
         folder, _, _ = key.rpartition("/")
         present = self.disk_of(process.machine.name).blobs.keys(f"{folder}/")
         newest_on_disk = max((_version_of(old_key).version for old_key in present), default=version)
@@ -270,7 +309,7 @@ class TrafficChecks:
         return learner.adopted[fragment]
 
     def _has_patches(self, key: str, held: int) -> bool:
-        """Whether the store has all patches from a version on, in fewer bytes than this blob."""
+        """Whether patches lead from version `held` to the whole version `key`, in fewer bytes."""
         fragment, version = _version_of(key)
         merges = [self._merges[fragment, later] for later in range(held + 1, version + 1)]
         patch_keys = [

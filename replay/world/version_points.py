@@ -15,7 +15,11 @@ class VersionPoints(dict[tuple[str, str], str]):
         self._keys: dict[tuple[int, int], list[str]] = {}  # by fragment and version
 
     def on_record(self, ledger: Ledger, envelope: Envelope) -> None:
-        """Adds the points on the blobs that a record names. `ledger` has the earlier records."""
+        """Names the blob operations after which a fault may kill a process, as a record implies.
+
+        These are reading a delta that is merged already, storing the blobs of a version, and
+        deleting those of a replaced one. `ledger` has the earlier records.
+        """
         run = ledger.opening.run.name
         event = envelope.event
         match event:
@@ -24,6 +28,7 @@ class VersionPoints(dict[tuple[str, str], str]):
                     if offer := ledger.offers.get(position):  # else an invariant is about to break
                         self["read", key_of_offer(run, offer)] = "merged delta read"
                 key_of = {name: key for name, (key, _) in blobs_made_by(run, event).items()}
+                # Without a residual, the merge itself has stored the parameters.
                 names = ("parameters", "momentum", "residual") if event.residual else ("momentum",)
                 keys = [key_of[name] for name in names]
                 self._keys[event.fragment, event.version] = keys

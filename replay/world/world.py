@@ -22,6 +22,7 @@ from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats import codec_loading
 from decodiloco.store.run.opening import Opening, run_opened_event
 from replay.errors import InvariantBroken
+from replay.invariants import protocol_version
 from replay.invariants.state import ReferenceFold
 from replay.world.case import RUN, WorldScenario
 from replay.world.checks import WorldChecks
@@ -77,6 +78,11 @@ class World:
         reference: Callable[[Opening], ReferenceFold] | None = None,
         stored: StoredFork | None = None,
     ) -> None:
+        """Creates the store, the checks and the cluster of a simulated run, ready to `play`.
+
+        `reference` creates a second implementation of the run's state machine, to compare with. If
+        the run is a fork of another, `stored` has the blobs and disks that it starts with.
+        """
         self.scenario = scenario
         if stored is None:
             self.blobs = MemoryStore(RUN)
@@ -99,7 +105,10 @@ class World:
         self._until_seconds = math.inf
 
     def play(self, until_seconds: float = math.inf) -> WorldOutcome:
-        """Runs until all processes have exited, an invariant breaks, or this virtual time."""
+        """Runs until all processes have exited, an invariant breaks, or this virtual time.
+
+        If the run was forked meanwhile, the fork is played next, and the two outcomes are added up.
+        """
         own = self._play_own(until_seconds)
         stored = self._stored_fork
         has_ended_early = own.broken or own.seconds >= until_seconds
@@ -110,7 +119,7 @@ class World:
         error = fork.broken
         if error:
             error = InvariantBroken(error.invariant, f"in the fork, {error.what}", error.position)
-        fork.checked.update(own.checked)  # a sum would drop the counts of 0
+        fork.checked.update(own.checked)  # unlike `+`, this keeps counts of 0
         return replace(
             fork,
             broken=error,
@@ -123,9 +132,11 @@ class World:
 
     def _play_own(self, until_seconds: float) -> WorldOutcome:
         """Plays this run without its fork. Any error becomes the outcome's broken invariant."""
+        # Compiled code is loaded beforehand, outside virtual time. This call loads the merge's.
         kernel_loading.are_ready()
-        kernel_loading.load_in_background(lambda: None)  # else a leader logs from a real thread
-        codec_loading.load_codecs()  # no tensor here is large enough to start that
+        # Only the first such call counts. That of a syncer would log from a real thread.
+        kernel_loading.load_in_background(lambda: None)
+        codec_loading.load_codecs()  # large tensors would trigger this, but the toy model has none
         checks = self.checks
         broken = None
         self._until_seconds = until_seconds
@@ -140,6 +151,7 @@ class World:
                 what = f"{type(error).__name__}: {error}".rstrip(": ")
                 broken = InvariantBroken(checks.tape.internal_errors.name, what, checks.position)
             finally:
+                # This limit is never checked, so it only sets the alarm for a shutdown that hangs.
                 with suppress(OutOfTime), TimeLimit(0.0):
                     self.cluster.shut_down()
         if why := self._limit.why_expired:
@@ -157,21 +169,23 @@ class World:
         )
 
     def _play(self) -> None:
-        """Starts the cluster, runs both phases, and makes the checks of a finished run."""
+        """Plays the run with faults, then without until it closes, and checks the result."""
         cluster = self.cluster
         checks = self.checks
         opening = self.opening
         opened = run_opened_event(opening, self.blobs.url, self.scenario.rules)
+        # The first record creates the run. A fault can delay it until the processes have started.
         genesis = genesis_digest(opened.run)
-        first = make_envelope(1, genesis, 0, "opener", None, START_TIME_SECONDS, opened)
+        first_record = make_envelope(1, genesis, 0, "opener", None, START_TIME_SECONDS, opened)
         delay = sum(fault.seconds for fault in self.scenario.faults if fault.kind == "late-open")
-        cluster.scheduler.call_later(delay, cluster.server.append, [first])
+        cluster.scheduler.call_later(delay, cluster.server.append, [first_record])
         starts = Draws(f"starts {self.scenario.seed}")
         for machine in cluster.machines:
             seconds = starts[machine.name].uniform(0.0, 3.0 if machine.role == "learner" else 1.0)
             cluster.scheduler.call_later(seconds, cluster.ensure_running, machine)
         self.clients.run_evaluator()
         injector = FaultInjector(cluster, self.clients, self.scenario.faults)
+        # While faults are injected, only the invariants must hold. Afterwards the run must recover.
         self._run_until(lambda: not cluster.unfinished, self.scenario.fault_seconds)
         injector.heal()
         self._check_progress()
@@ -182,9 +196,9 @@ class World:
         checks.tape.finish(cluster.server.attempted, cluster.server.acknowledged)
         is_damaged = checks.damaged_keys.__contains__
         checks.tape.deletions.check_store(checks.records, opening, self.blobs.size, is_damaged)
-        if self.scenario.rules >= 6:
+        if self.scenario.rules >= protocol_version.WITH_REBUILT_VERSIONS:
             rebuild_promised_states(checks.tape, self.blobs)
-        self._fork_if_due(math.inf)
+        self._fork_if_due(merges=math.inf)  # a fork that is still planned takes the closed run
 
     def _fork_if_due(self, merges: float) -> None:
         plan = self.scenario.fork
@@ -218,7 +232,10 @@ class World:
         )
 
     def _unrecorded(self, offers: Mapping[Process, DeltaOffered]) -> list[str]:
-        """The running learners for whose offer the tape has neither an event nor a refusal."""
+        """The running learners whose submitted delta is neither admitted nor refused yet.
+
+        `said` is a message's sequence number; in the state, that of the last one recorded.
+        """
         learners = self.checks.tape.state.learners
         return [
             offer.learner
