@@ -55,21 +55,23 @@ class TapeComparator:
     """Records comparisons in a `RetrainResult`. Compares nothing on a synthetic tape."""
 
     def __init__(self, opening: Opening, versions: VersionReader, result: RetrainResult) -> None:
+        """Prepares to compare recomputed blobs with the recorded ones; `result` collects that."""
         self._run = opening.run.name
         self._versions = versions
         self._store = versions.store
         self._result = result
         self._recorded = {  # by fragment, what the tape has as the inputs of its next merge
             fragment: _MergeInputs(
-                opening.fragments[fragment], outer.momentum, None, outer.residual
+                opening.fragments[fragment], outer.momentum, report=None, residual=outer.residual
             )
             for fragment, outer in enumerate(opening.outer_states)
         }
 
-    def choose_delta(self, row: IncarnationResult, recomputed: RecomputedDelta) -> Manifest:
-        """Compares a delta and its cursor with the tape, and returns the delta to merge.
+    def choose_delta(self, counts: IncarnationResult, recomputed: RecomputedDelta) -> Manifest:
+        """Compares a recomputed delta and its data cursor with the tape; picks one to merge.
 
-        That is the stored one if it differs and is readable, else the recomputed one.
+        If it differs and the stored delta is readable, that one is picked, so that one difference
+        does not spread to all later merges. A synthetic tape has no real deltas to compare with.
         """
         offer = recomputed.offer
         actual = recomputed.encoded.manifest
@@ -77,57 +79,61 @@ class TapeComparator:
             return actual
         if pack(recomputed.cursor) != offer.cursor:
             description = f"the recomputed data cursor {recomputed.cursor} differs from the tape"
-            self._add_difference(row, recomputed.position, offer, description)
-        if self.compare_delta(row, recomputed.position, offer, recomputed.encoded) is None:
+            self._add_difference(counts, recomputed.position, offer, description)
+        if self.compare_delta(counts, recomputed.position, offer, recomputed.encoded) is None:
             return actual
         self._result.replaced_by_stored += 1
         return offer.manifest
 
     def compare_delta(
-        self, row: IncarnationResult, position: int, offer: DeltaOffered, encoded: PreparedBlob
+        self, counts: IncarnationResult, position: int, offer: DeltaOffered, encoded: PreparedBlob
     ) -> DeltaDistance | None:
-        """Compares a delta with the tape. Returns the distance to a differing, readable one."""
-        row.deltas.compared += 1
+        """Compares a recomputed delta with the recorded one, and notes that in `counts`.
+
+        Returns their distance; None if they are identical or the recorded one cannot be read.
+        """
+        counts.deltas.compared += 1
         if encoded.manifest == offer.manifest:
-            row.deltas.identical += 1
+            counts.deltas.identical += 1
             return None
         description = _other_digest("delta", encoded.manifest, offer.manifest)
         try:
             recorded = read_tensors(self._store, key_of_offer(self._run, offer), offer.manifest)
         except BlobMissing, BlobCorrupt:
-            row.deltas.unread += 1
-            self._add_difference(row, position, offer, description)
+            counts.deltas.unread += 1
+            self._add_difference(counts, position, offer, description)
             return None
         distance = delta_distance(tensors_of(encoded), recorded)
-        row.distances.append(distance)
+        counts.distances.append(distance)
         description += f" (relative error {distance.relative:.2e})"
-        self._add_difference(row, position, offer, description)
+        self._add_difference(counts, position, offer, description)
         return distance
 
-    def choose_moments(
-        self, row: IncarnationResult, recomputed: RecomputedCheckpoint
+    def compare_checkpoint(
+        self, counts: IncarnationResult, recomputed: RecomputedCheckpoint
     ) -> RawArrays | None:
-        """Compares a checkpoint with the tape, ignoring its random state.
+        """Compares a recomputed checkpoint with the recorded one, and notes that in `counts`.
 
-        Returns the stored optimizer state if it differs and is readable, else None.
+        Checkpoints that differ only in their random state count as identical. Returns the stored
+        optimizer state to continue with if it differs and is readable, and None otherwise.
         """
         if self._result.synthetic:
             return None
         stored = recomputed.stored
         actual = recomputed.encoded.manifest
-        row.checkpoints.compared += 1
+        counts.checkpoints.compared += 1
         if actual == stored.manifest:
-            row.checkpoints.identical += 1
+            counts.checkpoints.identical += 1
             return None
         recorded: RawArrays | None = None
         try:
             key = key_of_checkpoint(self._run, stored)
             recorded = read_raw(self._store, key, stored.manifest)
         except BlobMissing, BlobCorrupt:
-            row.checkpoints.unread += 1
+            counts.checkpoints.unread += 1
         if recorded is not None and _same_moments(recomputed.arrays, recorded):
-            row.checkpoints.identical += 1
-            row.random_only += 1
+            counts.checkpoints.identical += 1
+            counts.random_only += 1
             return None
         difference = RetrainDifference(
             recomputed.position,
@@ -135,9 +141,11 @@ class TapeComparator:
             stored.learner,
             stored.learner_step,
         )
+        # A learner that was killed may have applied merges that it never reported. Then a
+        # difference proves nothing.
         if not recomputed.is_fully_reported:
-            row.unexplained += 1
-        self._result.add_difference(difference, recomputed.is_fully_reported and row.must_match)
+            counts.unexplained += 1
+        self._result.add_difference(difference, recomputed.is_fully_reported and counts.must_match)
         if recorded is not None:
             self._result.replaced_by_stored += 1
         return recorded
@@ -145,10 +153,11 @@ class TapeComparator:
     def choose_version(
         self, position: int, event: FragmentMerged, order: MergeOrder, recomputed: MergedFragment
     ) -> VersionManifests:
-        """Compares a merge with the tape, and returns the version to continue with.
+        """Compares a recomputed merge with the tape, and returns the version to continue with.
 
-        That is the stored one if it differs and is readable. Given the recorded inputs, a merge
-        must match on any machine.
+        That is the stored one if it differs and is readable. A difference is a failure only if the
+        merge started from the recorded version, since then it must match on any machine. A
+        synthetic tape has no real merges to compare with.
         """
         result = self._result
         actual = recomputed.manifests
@@ -170,7 +179,7 @@ class TapeComparator:
             f"{_short(recorded.report)}",
             fragment=event.fragment,
         )
-        result.add_difference(difference, has_recorded_inputs)
+        result.add_difference(difference, is_failure=has_recorded_inputs)
         if not self._can_read(order.base.after(order.round, recorded)):
             result.merges.unread += 1
             return actual
@@ -193,11 +202,11 @@ class TapeComparator:
             self._result.add_difference(RetrainDifference(position, description), is_failure=True)
 
     def _add_difference(
-        self, row: IncarnationResult, position: int, offer: DeltaOffered, description: str
+        self, counts: IncarnationResult, position: int, offer: DeltaOffered, description: str
     ) -> None:
         where = offer.learner, offer.learner_step, offer.fragment
         difference = RetrainDifference(position, description, *where)
-        self._result.add_difference(difference, row.must_match)
+        self._result.add_difference(difference, counts.must_match)
 
     def _can_read(self, version: VersionName) -> bool:
         """Whether the store has all blobs of this recorded version, undamaged."""

@@ -83,6 +83,11 @@ class IncarnationHistory:
     journal: bytearray = field(default_factory=bytearray)  # of a script
     is_journal_cut: bool = False  # its last message had no room for the rest
 
+    @property
+    def has_output(self) -> bool:
+        """Whether the tape has a delta or a checkpoint of it, without which it is not retrained."""
+        return self.last_position != self.incarnation
+
     def is_fully_reported(self, position: int, step: int) -> bool:
         """Whether the tape has all adoptions before the checkpoint at this position and step.
 
@@ -115,7 +120,11 @@ class BatchSizes:
         self._context = context
 
     def sequences(self, step: int) -> int:
-        """The batch size of a step. Raises ValueError if the token counts allow none."""
+        """Infers the batch size of a step, in sequences, from the learner's reported tokens.
+
+        The tokens between the two reports around the step are spread evenly over their steps. After
+        the last report, batches are full. Raises ValueError if no batch size fits the counts.
+        """
         index = bisect_left(self._steps, step)
         assert index > 0, "the step must come after the join"
         if index == len(self._steps):

@@ -46,9 +46,9 @@ from streams.events import (
 def read_history(
     envelopes: Iterable[Envelope], opening: Opening, learners: Sequence[str] = ()
 ) -> TrainingHistory:
-    """The history of all learners, or only of `learners` if given.
+    """Reconstructs from a tape what each learner did at each step; or only `learners`.
 
-    Raises Differs if the tape describes an impossible incarnation.
+    Raises Differs if the tape describes something that no learner's process can have done.
     """
     reader = _HistoryReader(opening)
     for envelope in envelopes:
@@ -57,7 +57,11 @@ def read_history(
 
 
 def inherited_checkpoints(opening: Opening) -> dict[int, CheckpointStored]:
-    """The checkpoints that a fork begins with, as if they were recorded at positions below 0."""
+    """The checkpoints that a fork takes over from its parent, by made-up tape positions.
+
+    They have no events on the fork's tape, so they get the positions -1, -2 and so on, and are
+    described as if they had been stored before the first step.
+    """
     stored = [(name, state.stored) for name, state in opening.inherited.items() if state.stored]
     return {
         -number: CheckpointStored(
@@ -107,6 +111,7 @@ class _HistoryReader:
     """Collects events in one pass, then builds each incarnation's step boundaries."""
 
     def __init__(self, opening: Opening) -> None:
+        """Starts an empty history, which in a fork already has the parent's checkpoints."""
         self._run: RunConfig = opening.run
         self._fragments = opening.layout.fragments
         self._history = TrainingHistory(first_progress=MergeProgress(opening.step, opening.tokens))
@@ -120,11 +125,11 @@ class _HistoryReader:
         self._checkpoints = [TapeCheckpoint(*entry) for entry in self._inherited.items()]
         # By the position of each event that names a checkpoint, that checkpoint as first named.
         self._named: dict[int, TapeCheckpoint] = {}
-        self._marker = SyntheticMarker()
-        self._merges = [_Merge(0, opening.step)]
+        self._marker = SyntheticMarker()  # tells a tape of `replay goodput` from a real one
+        self._merges = [_Merge(position=0, number=opening.step)]
 
     def read(self, envelope: Envelope) -> None:
-        """Takes the next record of the tape."""
+        """Adds what the next record says about the learners' training to the history."""
         position = envelope.position
         event = envelope.event
         self._marker.observe(envelope)
@@ -132,32 +137,37 @@ class _HistoryReader:
             case RunOpened():
                 self._history.rules = event.rules
             case LearnerJoined():
-                self._joined(position, event)
+                self._on_join(position, event)
             case DeltaOffered():
-                self._offered(position, event)
+                self._on_delta(position, event)
             case DeltaRefused():
+                # A learner whose delta is refused as not finite reloads the model.
                 if event.reason.startswith(NOT_FINITE) and event.incarnation in self._events:
                     fault = _Fault(position, event.learner_step)
                     self._events[event.incarnation].faults.append(fault)
             case CheckpointStored():
-                self._stored(position, event)
+                self._on_stored_checkpoint(position, event)
             case CheckpointWritten():
-                self._written(position, event)
+                self._on_disk_checkpoint(position, event)
             case LearnerLeft():
-                self._left(position, event)
+                self._on_leave(position, event)
             case RoundOpened():
                 self._tokens[event.round] = event.tokens
             case SettingsChanged():
                 self._history.changes = with_change(self._history.changes, event, oldest_round=0)
             case FragmentMerged():
-                self._merged(position, event)
+                self._on_merge(position, event)
             case MergeAbandoned():
-                self._left_out(position, event)
+                self._note_resets(position, event)
             case _:
                 pass
 
     def finish(self, learners: frozenset[str]) -> TrainingHistory:
-        """Completes the history after the last record; with `learners`, only theirs."""
+        """Completes and returns the history after the last record; with `learners`, only theirs.
+
+        Only now are all the merges known that each learner applied, and how often each blob is
+        needed.
+        """
         history = self._history
         if learners:
             history.incarnations = {
@@ -171,8 +181,8 @@ class _HistoryReader:
             self._count_uses(incarnation)
         return history
 
-    def _joined(self, position: int, event: LearnerJoined) -> None:
-        """Begins an incarnation, and finds the checkpoint that it started from."""
+    def _on_join(self, position: int, event: LearnerJoined) -> None:
+        """Begins the history of a learner's new process, and finds the checkpoint it loaded."""
         incarnation = IncarnationHistory(
             position, event, last_step=event.learner_step, last_position=position
         )
@@ -181,8 +191,12 @@ class _HistoryReader:
         self._history.incarnations[position] = incarnation
         self._events[position] = _IncarnationEvents()
 
-    def _offered(self, position: int, event: DeltaOffered) -> None:
-        """Adds a delta and what it reports to its incarnation. Raises Differs if impossible."""
+    def _on_delta(self, position: int, event: DeltaOffered) -> None:
+        """Adds a submitted delta to the history of its learner's process, at its step.
+
+        The message also reports the learner's tokens and the merges that it has applied. Raises
+        Differs if its counts are impossible.
+        """
         incarnation = self._incarnation_of(position, event)
         joined_step = incarnation.joined.learner_step
         if event.learner_step <= joined_step or min(event.tokens, event.inner_steps) < 1:
@@ -199,10 +213,14 @@ class _HistoryReader:
         self._note_adoptions(incarnation, position, event)
         incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
         incarnation.boundary_after(event.learner_step).offers[position] = event
-        self._extend(incarnation, position, event)
+        self._note_last_output(incarnation, position, event)
 
     def _check_residual(self, position: int, event: DeltaOffered, residual: int) -> None:
-        """Raises Differs unless the residual is of a merged delta of this learner and fragment."""
+        """Raises Differs if a delta claims to carry a quantization error that it cannot have.
+
+        `residual` is the tape position of the delta that left this error. It must be a merged delta
+        of the same learner and fragment.
+        """
         offer = self._offers.get(residual)
         owner = None if offer is None else (offer.learner, offer.fragment)
         if owner != (event.learner, event.fragment) or residual not in self._history.merged_at:
@@ -212,40 +230,47 @@ class _HistoryReader:
                 position,
             )
 
-    def _stored(self, position: int, event: CheckpointStored) -> None:
+    def _on_stored_checkpoint(self, position: int, event: CheckpointStored) -> None:
         incarnation = self._incarnation_of(position, event)
         self._add_checkpoint(incarnation, position, event)
         self._checkpoints.append(TapeCheckpoint(position, event))
 
-    def _written(self, position: int, event: CheckpointWritten) -> None:
-        """Adds a checkpoint that is only on its learner's disk, with the adoptions it reports."""
+    def _on_disk_checkpoint(self, position: int, event: CheckpointWritten) -> None:
+        """Adds a checkpoint that is only on its learner's disk to that learner's history.
+
+        Its event lists in `held` the merges that the learner has applied and not yet reported.
+        """
         incarnation = self._incarnation_of(position, event)
         if event.learner_step <= incarnation.joined.learner_step:
             raise Differs(f"a checkpoint of step {event.learner_step}, before any step", position)
         incarnation.written.add(position)
         incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
-        if len(event.held) < ADOPTIONS_MAX:  # else there may be more
+        if len(event.held) < ADOPTIONS_MAX:  # a full list may have been cut off
             incarnation.reported_step = max(incarnation.reported_step, event.learner_step)
-        self._add_reported(incarnation, event.held)
+        self._add_reported_adoptions(incarnation, event.held)
         self._add_checkpoint(incarnation, position, as_stored(event))
 
     def _add_checkpoint(
         self, incarnation: IncarnationHistory, position: int, event: CheckpointStored
     ) -> None:
-        """Adds a checkpoint to its step, once: its upload from the disk names it a second time."""
+        """Attaches a checkpoint to the step after which it was made.
+
+        The tape can name it twice, when it is written to a disk and when it is uploaded. It keeps
+        the position of the first event.
+        """
         boundary = incarnation.boundary_after(event.learner_step)
         if boundary.checkpoint is None or boundary.checkpoint.stored.manifest != event.manifest:
             boundary.checkpoint = TapeCheckpoint(position, event)
             self._history.checkpoints[position] = event
         self._named[position] = boundary.checkpoint
-        self._extend(incarnation, position, event)
+        self._note_last_output(incarnation, position, event)
 
-    def _left(self, position: int, event: LearnerLeft) -> None:
+    def _on_leave(self, position: int, event: LearnerLeft) -> None:
         incarnation = self._incarnation_of(position, event)
         incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
         self._note_adoptions(incarnation, position, event)
 
-    def _merged(self, position: int, event: FragmentMerged) -> None:
+    def _on_merge(self, position: int, event: FragmentMerged) -> None:
         """Notes how far the run was at a new version, and which deltas that contains."""
         history = self._history
         progress = MergeProgress(event.step, self._tokens.get(event.round, 0), event.round)
@@ -254,10 +279,13 @@ class _HistoryReader:
             history.merged_at[offer] = position
             self._versions[offer] = event.version
         self._merges.append(_Merge(position, event.step))
-        self._left_out(position, event)
+        self._note_resets(position, event)
 
-    def _left_out(self, position: int, event: FragmentMerged | MergeAbandoned) -> None:
-        """Notes the deltas that a merge has left out, if that makes their learner reset."""
+    def _note_resets(self, position: int, event: FragmentMerged | MergeAbandoned) -> None:
+        """Notes each delta that a merge has left out for a reason that makes its learner reset.
+
+        The learner then reloads the merged model and clears its optimizer.
+        """
         rules = self._history.rules
         is_abandoned = isinstance(event, MergeAbandoned)
         for entry in event.left_out:
@@ -278,10 +306,13 @@ class _HistoryReader:
             )
         return incarnation
 
-    def _extend(
+    def _note_last_output(
         self, incarnation: IncarnationHistory, position: int, event: DeltaOffered | CheckpointStored
     ) -> None:
-        """Makes this event the incarnation's last, and adds its piece of a script's journal."""
+        """Makes this the last delta or checkpoint of a learner's process, and reads its journal.
+
+        A script's journal records what timing decided for it. Each message has a piece of it.
+        """
         incarnation.last_step = max(incarnation.last_step, event.learner_step)
         incarnation.last_position = position
         offset, piece = split_journal_piece(event.journal)
@@ -296,13 +327,19 @@ class _HistoryReader:
         position: int,
         event: DeltaOffered | LearnerLeft,
     ) -> None:
-        """Adds the adoptions of a message that reports all of them so far."""
+        """Adds the merges that a learner reports as applied, in a message that lists them all.
+
+        The history is then complete up to this message. `held` are applied merges that a later
+        message will repeat in `adopted`.
+        """
         incarnation.reported_position = position
         incarnation.reported_step = max(incarnation.reported_step, event.learner_step)
         held = event.held if isinstance(event, DeltaOffered) else ()
-        self._add_reported(incarnation, (*event.adopted, *held))
+        self._add_reported_adoptions(incarnation, (*event.adopted, *held))
 
-    def _add_reported(self, incarnation: IncarnationHistory, adoptions: Iterable[Adoption]) -> None:
+    def _add_reported_adoptions(
+        self, incarnation: IncarnationHistory, adoptions: Iterable[Adoption]
+    ) -> None:
         events = self._events[incarnation.incarnation]
         for adoption in adoptions:
             key = adoption.learner_step, adoption.fragment, adoption.version
@@ -310,7 +347,11 @@ class _HistoryReader:
             incarnation.tokens_by_step[adoption.learner_step] = adoption.tokens_trained
 
     def _checkpoint_of(self, event: LearnerJoined) -> int:
-        """The position of the checkpoint that supplied the optimizer state; 0 if it was fresh."""
+        """The tape position of the checkpoint from which a joining learner took its optimizer.
+
+        It is 0 for a fresh optimizer. The event's `moments` say whether the checkpoint was the
+        learner's own and, in newer runs, give its position. Raises Differs if there is no such one.
+        """
         moments = event.moments
         if moments.source == "zero":
             return 0
@@ -329,10 +370,11 @@ class _HistoryReader:
         return named.position
 
     def _unnamed_checkpoint_of(self, event: LearnerJoined) -> int:
-        """Finds the checkpoint of a join that reports only its age.
+        """Finds the checkpoint that a joining learner loaded, if the event gives only its age.
 
-        It applies the rule of `learner.joining.checkpoint_candidates` at the latest position up to
-        `seen` that yields this age, ignoring checkpoints that the learner skipped.
+        The learner chose it at some position up to `event.seen`, the last record that it had read.
+        So this repeats the choice of `learner.joining.checkpoint_candidates` at ever earlier
+        positions, until a candidate has the reported age in merges. Raises Differs if none has.
         """
         seen = event.seen
         while seen > 0:
@@ -350,9 +392,9 @@ class _HistoryReader:
         )
 
     def _inherited_checkpoint_of(self, event: LearnerJoined) -> int:
-        """The position of the parent's checkpoint from which a learner of a fork has started."""
+        """The position of the parent run's checkpoint that a learner of a fork has loaded."""
         inherited = [TapeCheckpoint(*entry) for entry in self._inherited.items()]
-        found = self._candidates(event, inherited, 0)
+        found = self._candidates(event, inherited, merge=0)  # so that none is too old
         if event.moments.place == "disk" or not found:
             raise UsageError(
                 f"learner {event.learner} took its optimizer state from the parent's checkpoint on "
@@ -363,9 +405,11 @@ class _HistoryReader:
     def _candidates(
         self, event: LearnerJoined, known: Sequence[TapeCheckpoint], merge: int
     ) -> list[TapeCheckpoint]:
-        """The checkpoints that this join may have loaded at this merge, the preferred one first.
+        """The checkpoints that a joining learner may have loaded, the preferred one first.
 
-        Only each learner's newest counts, and another learner's only if it is recent.
+        Only each learner's newest counts, unless the join says that it was unusable
+        (`passed_over`). That of another learner must be at most `inner_steps` merges older than
+        `merge`.
         """
         passed_over = {(entry.learner, entry.learner_step) for entry in event.moments.passed_over}
         newest = {checkpoint.stored.learner: checkpoint for checkpoint in known}
@@ -381,10 +425,14 @@ class _HistoryReader:
         return sorted(recent, key=lambda checkpoint: -checkpoint.stored.step)
 
     def _add_adoptions(self, incarnation: IncarnationHistory, events: _IncarnationEvents) -> None:
-        """Adds the reported adoptions, and those implied by the base versions of offers."""
+        """Attaches to each step of a learner the merged versions that it applied then.
+
+        Most are reported. Others follow from a delta: it starts where its base version was applied.
+        That does not hold in runs that `carry` unmerged work over to the next version.
+        """
         adoptions = list(events.adoptions)
         steps = {(fragment, version): step for step, fragment, version in adoptions}
-        if not self._run.adoption.carry:  # with carry, an offer's base step precedes the adoption
+        if not self._run.adoption.carry:
             for offer in events.offers.values():
                 key = offer.fragment, offer.base_version
                 is_after_join = offer.base_version > incarnation.joined.versions[offer.fragment]
@@ -396,16 +444,16 @@ class _HistoryReader:
         for step in self._reset_steps(incarnation, events):
             incarnation.boundary_after(step).is_reset = True
         if self._run.adoption.carry:
-            self._find_merged(incarnation, events)
+            self._set_merged_steps(incarnation, events)
 
     def _reset_steps(
         self, incarnation: IncarnationHistory, events: _IncarnationEvents
     ) -> list[int]:
-        """The steps at which the learner reloaded all fragments and reset its optimizer.
+        """Infers the steps at which a learner reloaded all fragments and reset its optimizer.
 
-        After a verdict that needs one, a learner copies nothing until the reset. The reset is
-        therefore the first step that adopts every fragment, at or after the base of its next
-        offers.
+        It does so after a bad delta (`faults`), and the tape does not record when. But it makes no
+        delta in between. So the reset is the first step that applies a version of every fragment,
+        and is not before the start of its next deltas.
         """
         full_adoptions = [
             step
@@ -417,18 +465,26 @@ class _HistoryReader:
             if resets and fault_step <= resets[-1]:
                 continue  # the last reset has dealt with this delta too
             later = [offer for offered, offer in events.offers.items() if offered > position]
-            bases = [offer.learner_step - offer.inner_steps for offer in later]
-            first = min((base for base in bases if base >= fault_step), default=fault_step)
+            start_steps = [offer.learner_step - offer.inner_steps for offer in later]
+            first = min((start for start in start_steps if start >= fault_step), default=fault_step)
             resets += [step for step in full_adoptions if step >= first][:1]
         return resets
 
-    def _find_merged(self, incarnation: IncarnationHistory, events: _IncarnationEvents) -> None:
-        """For carry: finds the learner's newest offer that each adopted version contains."""
+    def _set_merged_steps(
+        self, incarnation: IncarnationHistory, events: _IncarnationEvents
+    ) -> None:
+        """Finds, for each version that a learner applied, up to which step it has its work.
+
+        A run with `carry` keeps the learner's work after that step, on top of the version. The step
+        is that of the learner's newest delta in the versions since the last applied one. It is None
+        if there is no such delta, or if the learner resets.
+        """
         versions = list(incarnation.joined.versions)
+        # By fragment, the step at which the learner's unmerged work begins.
         bases = [incarnation.joined.learner_step] * self._fragments
         merged_steps: dict[Version, int] = {}
         for position, offer in events.offers.items():
-            key = offer.fragment, self._versions.get(position, -1)
+            key = offer.fragment, self._versions.get(position, -1)  # -1 if it was never merged
             merged_steps[key] = max(merged_steps.get(key, 0), offer.learner_step)
         for step, boundary in sorted(incarnation.boundaries.items()):
             for index, adoption in enumerate(boundary.adoptions):
@@ -447,10 +503,13 @@ class _HistoryReader:
                     bases[fragment] = merged_step
 
     def _count_uses(self, incarnation: IncarnationHistory) -> None:
-        """Computes the reference counts, without the adoptions after the last step to retrain."""
+        """Counts how often retraining this process needs each version, checkpoint and residual.
+
+        Each is freed after its last use. Merges that it applied after its last output do not count.
+        """
         history = self._history
-        if incarnation.last_position == incarnation.incarnation:
-            return  # no offers or checkpoints, so it is not retrained
+        if not incarnation.has_output:
+            return
         for fragment, version in enumerate(incarnation.joined.versions):
             history.version_uses[(fragment, version)] += 1
         if incarnation.moments_position:

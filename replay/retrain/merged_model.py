@@ -49,6 +49,7 @@ class RetrainedModel:
         recorded: VersionReader,
         history: TrainingHistory,
     ) -> None:
+        """Starts with the run's initial fragments. Recomputed blobs stay in memory."""
         self._opening = opening
         self._recorded = recorded
         self._store = OverlayStore(recorded.store)
@@ -61,7 +62,10 @@ class RetrainedModel:
             self._read(fragment)
 
     def take_version(self, fragment: int, version: int) -> Arrays:
-        """Consumes one use of a version. Raises Differs if it has not been merged yet."""
+        """Returns the tensors of a version, and frees them if no learner needs them again.
+
+        Raises Differs if it has not been merged yet.
+        """
         key = fragment, version
         arrays = self._arrays.get(key)
         if arrays is None:
@@ -82,20 +86,27 @@ class RetrainedModel:
         chosen: Manifest,
         recomputed: PreparedBlob | None = None,
     ) -> None:
-        """Keeps an offer until its merge; `chosen` is its recomputed or its recorded delta."""
+        """Keeps a submitted delta until it is merged.
+
+        `chosen` names the blob to merge: the `recomputed` one, or else the one in the run's store.
+        """
         offer = offer.model_copy(update={"manifest": chosen})
         self._offers[position] = offer
         if recomputed is not None and recomputed.manifest == chosen:
             self._store.put(key_of_offer(self._opening.run.name, offer), recomputed.parts)
 
     def merge_order(self, before: RunState, event: FragmentMerged) -> MergeOrder:
-        """The order of a recorded merge, with our blobs. Raises Differs for an unknown delta."""
+        """The inputs with which to repeat a recorded merge, using the retrained blobs.
+
+        It has just the deltas that the merge took, so no quorum is required. Raises Differs if one
+        of them is unknown.
+        """
         for position in event.contributions:
             if position not in self._offers:
                 raise Differs(f"version {event.version} includes the unknown delta {position}")
         order = merge_order(before, event.round, event.contributions)
         newest = self._merged.get(event.fragment)
-        last = newest.manifests if newest else order
+        last = newest.manifests if newest else order  # the first merge builds on the recorded blobs
         return replace(
             order,
             quorum=1,
@@ -120,7 +131,10 @@ class RetrainedModel:
     def apply(
         self, order: MergeOrder, recomputed: MergedFragment, chosen: VersionManifests
     ) -> None:
-        """Advances the fragment to `chosen`, which is the recomputed or the recorded version."""
+        """Advances a fragment to its next version, and frees the blobs that led to it.
+
+        `chosen` names the version: the recomputed one, or else the recorded one from the store.
+        """
         if chosen == recomputed.manifests:
             blobs = dict(recomputed.blobs(order))
         else:

@@ -16,7 +16,10 @@ COUNT_MAX = 1024  # of threads or GPUs; a tape is untrusted input
 
 
 def fingerprint_fields(fingerprint: str) -> dict[str, str]:
-    """Parses a fingerprint. The first two fields are bare values, the others "name value"."""
+    """Parses the description of a learner's machine, such as "x86_64, Linux, torch 2.9.1".
+
+    The first two fields are bare values, and the others are a name and a value.
+    """
     fields: dict[str, str] = {}
     for index, part in enumerate(fingerprint.split(", ")):
         if index < len(UNLABELLED_FIELDS):

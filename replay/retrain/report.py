@@ -19,7 +19,7 @@ SYNTHETIC_VERDICT = "a synthetic tape has no stored deltas: nothing was compared
 
 
 def verdict(result: RetrainResult) -> str:
-    """The result in one sentence."""
+    """Says in one sentence whether retraining has reproduced the run, or why it proves nothing."""
     deltas = result.deltas
     if result.synthetic:
         return SYNTHETIC_VERDICT
@@ -76,9 +76,10 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         yield _format_row(row)
     steps = sum(row.steps for row in rows)
     adoptions = sum(row.adoptions for row in rows)
-    yield _format_row(
-        IncarnationResult("all", 0, (), steps, adoptions, result.deltas, result.checkpoints)
-    )
+    totals = IncarnationResult("all", incarnation=0, steps=steps, adoptions=adoptions)
+    totals.deltas = result.deltas
+    totals.checkpoints = result.checkpoints
+    yield _format_row(totals)
     yield ""
     if not (result.synthetic or result.is_script):
         merges = result.merges
@@ -104,7 +105,7 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
 
 
 def _notes(result: RetrainResult) -> Iterator[str]:
-    """Explains differing checkpoints that prove nothing, and where stored blobs were used."""
+    """Yields the report's footnotes: differences that prove nothing, and stored blobs used."""
     rows = result.incarnations.values()
     if random_only := sum(row.random_only for row in rows):
         yield f"{random_only} checkpoints differ only in RNG state, which training does not use"
@@ -151,23 +152,24 @@ def result_as_json(result: RetrainResult, seconds: float) -> Mapping[str, object
     }
 
 
-def _format_row(row: IncarnationResult) -> str:
-    """An incarnation's line of the table."""
-    deltas = row.deltas
-    checkpoints = row.checkpoints
+def _format_row(counts: IncarnationResult) -> str:
+    """Formats the counts of one learner's process as a line of the report's table."""
+    deltas = counts.deltas
+    checkpoints = counts.checkpoints
     return (
-        f"{row.learner:<12}{row.incarnation or '':>12}{row.steps:>9,}{row.adoptions:>16,}"
+        f"{counts.learner:<12}{counts.incarnation or '':>12}"
+        f"{counts.steps:>9,}{counts.adoptions:>16,}"
         f"{deltas.compared:>9,}{deltas.identical:>11,}{deltas.differing:>11,}"
         f"{checkpoints.compared:>13,}{checkpoints.identical:>11,}"
     )
 
 
-def _format_distances(row: IncarnationResult) -> str:
+def _format_distances(counts: IncarnationResult) -> str:
     """The median and the largest error of an incarnation's differing deltas."""
-    median = median_distance(row.distances)
-    largest = max(row.distances, key=lambda distance: distance.relative)
+    median = median_distance(counts.distances)
+    largest = max(counts.distances, key=lambda distance: distance.relative)
     return (
-        f"learner {row.learner}, incarnation {row.incarnation}: relative error of differing "
+        f"learner {counts.learner}, incarnation {counts.incarnation}: relative error of differing "
         f"deltas: median {median.relative:.2e} (cosine {median.cosine:.6f}), "
         f"max {largest.relative:.2e} ({largest.cosine:.6f})"
     )
@@ -178,17 +180,17 @@ def median_distance(distances: list[DeltaDistance]) -> DeltaDistance:
     return sorted(distances, key=lambda distance: distance.relative)[len(distances) // 2]
 
 
-def _row_json(row: IncarnationResult) -> Mapping[str, object]:
-    """An incarnation's entry in `--json`. Infinite errors are left out."""
-    distances = [distance for distance in row.distances if math.isfinite(distance.relative)]
+def _row_json(counts: IncarnationResult) -> Mapping[str, object]:
+    """The counts of one learner's process for `--json`, without infinite errors."""
+    distances = [distance for distance in counts.distances if math.isfinite(distance.relative)]
     return {
-        "learner": row.learner,
-        "incarnation": row.incarnation,
-        "steps": row.steps,
-        "adoptions": row.adoptions,
-        "untold": row.unexplained,
-        "deltas": _count_json(row.deltas),
-        "checkpoints": _count_json(row.checkpoints),
+        "learner": counts.learner,
+        "incarnation": counts.incarnation,
+        "steps": counts.steps,
+        "adoptions": counts.adoptions,
+        "untold": counts.unexplained,  # differing checkpoints after merges that went unreported
+        "deltas": _count_json(counts.deltas),
+        "checkpoints": _count_json(counts.checkpoints),
         "relative_median": median_distance(distances).relative if distances else None,
         "relative_max": max((distance.relative for distance in distances), default=None),
         "cosine_min": min((distance.cosine for distance in distances), default=None),

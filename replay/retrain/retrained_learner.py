@@ -90,6 +90,10 @@ class RetrainedLearner:
     def __init__(
         self, incarnation: IncarnationHistory, context: RunContext, moments: RawArrays | None
     ) -> None:
+        """Rebuilds a learner as it was when it joined: its model, optimizer and data position.
+
+        `moments` is the optimizer state from its checkpoint; None for a fresh optimizer.
+        """
         run = context.opening.run
         joined = incarnation.joined
         self.incarnation = incarnation
@@ -104,6 +108,7 @@ class RetrainedLearner:
             {piece.name: local_piece(parameters[piece.model_name], piece) for piece in tensors}
             for tensors in map(layout.tensors_of, range(layout.fragments))
         ]
+        # Holds each fragment's last merged version, from which its deltas are measured.
         self._anchors = Anchors(run.adoption, DeviceLink(torch.device("cpu")))
         self._batch_sizes = BatchSizes(
             incarnation.tokens_by_step, run.model.context, run.training.batch_sequences
@@ -127,9 +132,10 @@ class RetrainedLearner:
         self._loop.resume(cursor)
 
     def train_to(self, step: int) -> Iterator[RecomputedBlob]:
-        """Trains through `step` and yields the blobs of each boundary.
+        """Trains through `step`, and yields the deltas and checkpoints that the learner made.
 
-        Adoptions at the last boundary wait for the next call: their versions may not exist yet.
+        A step's `boundary` has what the learner did after it. Merges that it applied after the last
+        step wait for the next call, since they may not be recomputed yet.
         """
         while self.step < step:
             self._adopt(self.incarnation.boundaries.get(self.step))
@@ -139,9 +145,10 @@ class RetrainedLearner:
                 yield from self._make_blobs(boundary)
 
     def _make_blobs(self, boundary: StepBoundary) -> Iterator[RecomputedBlob]:
-        """Recomputes the deltas and the checkpoint after a step, with a reset between them.
+        """Yields the deltas that the learner made after this step, and then its checkpoint.
 
-        Of a synthetic tape it recomputes only what is merged or loaded later.
+        If it reset itself to the merged model at this step, that came between the two. Of a
+        synthetic tape, only what is merged or loaded later is computed.
         """
         history = self._context.history
         for position, offer in boundary.offers.items():
@@ -159,7 +166,11 @@ class RetrainedLearner:
                 yield self._make_checkpoint(position, stored)
 
     def _make_checkpoint(self, position: int, stored: CheckpointStored) -> RecomputedCheckpoint:
-        """Captures the optimizer's and the random state, and the residuals that the tape names."""
+        """Recomputes the checkpoint that the event `stored` names.
+
+        It has the optimizer's and the random state, and the quantization errors (residuals) that
+        the learner had yet to send.
+        """
         context = self._context
         seed_random_states(context.opening.run, self.incarnation.learner)
         arrays = self._capture()
@@ -174,7 +185,11 @@ class RetrainedLearner:
         return read_raw(store, _KEY, self._inner.capture().store(store, lambda _: _KEY, {}))
 
     def _adopt(self, boundary: StepBoundary | None) -> None:
-        """Applies the merged versions of a boundary. A reset also clears the optimizer's state."""
+        """Applies the merged versions that the learner applied after a step.
+
+        Normally its unmerged work is kept as the run's settings say. If it reset itself at this
+        step, the versions overwrite its parameters and its optimizer is cleared.
+        """
         if boundary is None or not boundary.adoptions:
             return
         context = self._context
@@ -211,7 +226,7 @@ class RetrainedLearner:
 
 
 def _resumed_loop(incarnation: IncarnationHistory, context: RunContext) -> InnerLoop:
-    """A new training loop for the incarnation's slot, at the cursor of its join."""
+    """Creates a learner's training loop, at the place in the data where it joined."""
     joined = incarnation.joined
     loop = context.workload.loop(joined.slot)
     if joined.cursor:

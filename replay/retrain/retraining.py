@@ -84,7 +84,10 @@ class RetrainScope:
     until_merge: int | None = None  # in place of `until`
 
     def on_tape(self, run: str, records: Sequence[Envelope]) -> RetrainScope:
-        """This scope with `until` set. Raises NotReached for what the tape lacks."""
+        """Checks the scope against a tape, and returns it with its last position, `until`.
+
+        Raises NotReached for a learner or a merge that the tape does not have.
+        """
         events = (record.event for record in records)
         known = sorted({event.learner for event in events if isinstance(event, LearnerJoined)})
         for name in self.learners:
@@ -116,7 +119,11 @@ WHOLE_TAPE = RetrainScope()
 def retrain_source(
     source: TapeSource, data: str | None, scope: RetrainScope, report_progress: ReportProgress
 ) -> RetrainResult:
-    """Retrains a tape. `data` overrides the location of the training text."""
+    """Opens a recorded run, trains its learners again, and compares the results with it.
+
+    `data` overrides the location of the training text. If retention has deleted blobs that are
+    needed (there is a `horizon`), the error says so.
+    """
     records = list(source.envelopes())
     opened = opening_event(records[0] if records else None, source)
     scope = scope.on_tape(source.run, records)
@@ -189,7 +196,10 @@ def train_under_tape(
     scope: RetrainScope = WHOLE_TAPE,
     report_progress: ReportProgress = ignore_progress,
 ) -> RetrainResult:
-    """`retrain_tape` for any model, without the checks of text and ranks."""
+    """Trains any `workload` with the steps and merges of a tape, and compares the results.
+
+    Unlike `retrain_tape`, it does not check the training text or the number of ranks.
+    """
     history = read_history(records, opening, scope.learners)
     retraining = _Retraining(history, opening, store, workload)
     retraining.result.horizon = horizon_of(records)
@@ -215,7 +225,10 @@ def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
 
 
 def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainScope) -> bool:
-    """Whether a cursor confirms this text. Raises UsageError if one names another text."""
+    """Whether the learners' recorded data positions confirm that they trained on this text.
+
+    Such a cursor may contain a digest of the text. Raises UsageError if it is that of another.
+    """
     text_id = corpus.text_id()
     is_confirmed = False
     for record in records[: scope.until]:
@@ -225,7 +238,7 @@ def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainSc
         try:
             recorded = str(unpack(event.cursor, CURSOR_BYTES_MAX)["text"])
         except Unreadable, TypeError, KeyError:
-            continue  # a cursor of another trainer, or of the reader `bytes`
+            continue  # other trainers, and the data reader named `bytes`, record no digest
         if recorded != text_id:
             raise UsageError(
                 f"this is not the text of the run: it has digest {text_id}, but at position "
@@ -237,7 +250,7 @@ def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainSc
 
 
 def check_one_rank(position: int, joined: LearnerJoined) -> None:
-    """Raises UsageError for an incarnation of several ranks."""
+    """Raises UsageError if a learner trained with several processes (ranks)."""
     ranks = fingerprint_fields(joined.fingerprint).get("ranks", "1")
     if ranks != "1":
         raise UsageError(
@@ -254,6 +267,7 @@ class _Retraining:
     def __init__(
         self, history: TrainingHistory, opening: Opening, store: BlobStore, workload: Workload
     ) -> None:
+        """Prepares the merged model and the comparisons; learners are built as they join."""
         self.result = RetrainResult(opening.run.name, history.is_synthetic)
         self._history = history
         self._opening = opening
@@ -264,9 +278,9 @@ class _Retraining:
         encoder = DeltaEncoder(opening, history)
         self._context = RunContext(opening, workload, history, self._model.take_version, encoder)
         self._comparator = TapeComparator(opening, recorded, self.result)
-        self._evaluated = workload.model()
-        self._learners: dict[int, RetrainedLearner] = {}
-        self._moments: dict[int, RawArrays] = {}
+        self._evaluated = workload.model()  # gets the merged weights for each evaluation
+        self._learners: dict[int, RetrainedLearner] = {}  # by the position of their join
+        self._optimizer_states: dict[int, RawArrays] = {}  # of checkpoints that are loaded later
         self._cursors: dict[str, Cursor] = {}
         self._tokens = opening.tokens
 
@@ -320,27 +334,36 @@ class _Retraining:
                 pass
 
     def _start_incarnation(self, incarnation: IncarnationHistory) -> None:
-        """Adds a result row, and builds a learner if there is anything to recompute."""
+        """Handles a learner's join: adds its counts to the result, and rebuilds the learner.
+
+        The recorded `fingerprint` describes its machine. Torch is set up like it as far as
+        possible, and the remaining differences are noted.
+        """
         recorded = incarnation.joined.fingerprint
-        row = IncarnationResult(incarnation.learner, incarnation.incarnation)
-        self.result.incarnations[incarnation.incarnation] = row
+        counts = IncarnationResult(incarnation.learner, incarnation.incarnation)
+        self.result.incarnations[incarnation.incarnation] = counts
         if not self.result.synthetic:
             match_torch_settings(recorded)
-            row.fingerprint_differences = fingerprint_differences(
+            counts.fingerprint_differences = fingerprint_differences(
                 fingerprint(torch.device("cpu")), recorded
             )
-        if incarnation.last_position == incarnation.incarnation:
+        if not incarnation.has_output:
             return
-        moments = self._moments_of(incarnation) if incarnation.moments_position else None
+        moments = (
+            self._initial_optimizer_state(incarnation) if incarnation.moments_position else None
+        )
         learner = RetrainedLearner(incarnation, self._context, moments)
         if self.result.synthetic and incarnation.learner in self._cursors:
             learner.resume(self._cursors[incarnation.learner])  # synthetic joins have no cursor
         self._learners[incarnation.incarnation] = learner
 
-    def _moments_of(self, incarnation: IncarnationHistory) -> RawArrays:
-        """The initial optimizer state: recomputed if available, else read from the store."""
+    def _initial_optimizer_state(self, incarnation: IncarnationHistory) -> RawArrays:
+        """The optimizer state with which a learner joined: recomputed, or else from the store.
+
+        A recomputed one is freed after the last join that needs it.
+        """
         position = incarnation.moments_position
-        moments = self._moments.get(position)
+        moments = self._optimizer_states.get(position)
         if moments is None:
             stored = self._history.checkpoints[position]
             if is_deleted_from(self._store, self._opening.run, stored):
@@ -349,64 +372,73 @@ class _Retraining:
             moments = read_raw(self._store, key, stored.manifest)
         self._history.checkpoint_uses[position] -= 1
         if not self._history.checkpoint_uses[position]:
-            self._moments.pop(position, None)
+            self._optimizer_states.pop(position, None)
         return moments
 
     def _train_to(self, incarnation: int, step: int) -> None:
-        """Trains an incarnation through this step, and compares each blob on the way."""
+        """Trains a learner through this step, and compares each delta and checkpoint it makes."""
         learner = self._learners[incarnation]
-        row = self.result.incarnations[incarnation]
+        counts = self.result.incarnations[incarnation]
         if not self.result.synthetic:
             match_torch_settings(learner.incarnation.joined.fingerprint)
         before = learner.step
         for recomputed in learner.train_to(step):
             if isinstance(recomputed, RecomputedDelta):
-                self._take_delta(learner, row, recomputed)
+                self._on_recomputed_delta(learner, counts, recomputed)
             else:
-                self._take_checkpoint(learner, row, recomputed)
-        row.steps += learner.step - before
-        row.adoptions = learner.adoptions
+                self._on_recomputed_checkpoint(learner, counts, recomputed)
+        counts.steps += learner.step - before
+        counts.adoptions = learner.adoptions
 
-    def _take_delta(
-        self, learner: RetrainedLearner, row: IncarnationResult, recomputed: RecomputedDelta
+    def _on_recomputed_delta(
+        self, learner: RetrainedLearner, counts: IncarnationResult, recomputed: RecomputedDelta
     ) -> None:
-        """Compares a delta, and keeps it or the stored one if the tape merges it."""
+        """Compares a delta with the tape, and keeps it or the stored one for its merge."""
         self._cursors[learner.incarnation.learner] = recomputed.cursor
-        chosen = self._comparator.choose_delta(row, recomputed)
+        chosen = self._comparator.choose_delta(counts, recomputed)
         if recomputed.position in self._history.merged_at:
             self._model.add_delta(recomputed.position, recomputed.offer, chosen, recomputed.encoded)
 
-    def _take_checkpoint(
-        self, learner: RetrainedLearner, row: IncarnationResult, recomputed: RecomputedCheckpoint
+    def _on_recomputed_checkpoint(
+        self, learner: RetrainedLearner, counts: IncarnationResult, recomputed: RecomputedCheckpoint
     ) -> None:
-        """Compares a checkpoint, and keeps it for later joins. A differing stored one is loaded."""
-        stored = self._stored_moments(row, recomputed)
+        """Compares a checkpoint with the tape, and keeps it if a later join loads it.
+
+        If it differs, the learner continues with the stored optimizer state, so that the difference
+        does not spread.
+        """
+        stored = self._compare_checkpoint(counts, recomputed)
         if stored is not None:
-            # The moments of a diverged learner are not finite. The difference is reported.
+            # A diverged learner's state is not finite and cannot be loaded; it is reported already.
             with suppress(BlobCorrupt):
                 learner.load_moments(stored)
         if recomputed.position in self._history.checkpoint_uses:
-            self._moments[recomputed.position] = recomputed.arrays if stored is None else stored
+            self._optimizer_states[recomputed.position] = (
+                recomputed.arrays if stored is None else stored
+            )
 
-    def _stored_moments(
-        self, row: IncarnationResult, recomputed: RecomputedCheckpoint
+    def _compare_checkpoint(
+        self, counts: IncarnationResult, recomputed: RecomputedCheckpoint
     ) -> RawArrays | None:
-        """The stored optimizer state, if it differs from the recomputed one and is readable.
+        """Compares a checkpoint with the tape; returns the stored optimizer state if it differs.
 
-        A checkpoint that is deleted, or was only on a disk, may differ only in RNG state; the
-        deltas that follow it decide.
+        One that was deleted, or was only on a learner's disk, cannot be read. Its other digest may
+        be due to the random state alone, so it is only counted, and the next deltas decide. That is
+        an error if a later join loads it and the tape may lack merges that went into it.
         """
         event = recomputed.stored
         run = self._opening.run
         is_identical = recomputed.encoded.manifest == event.manifest
-        is_written = recomputed.position in self._history.incarnations[event.incarnation].written
+        was_written_to_disk = (
+            recomputed.position in self._history.incarnations[event.incarnation].written
+        )
         key = key_of_checkpoint(run.name, event)
-        differs_from_disk = is_written and not is_identical
+        differs_from_disk = was_written_to_disk and not is_identical
         if differs_from_disk and self._store.size(key) is None:
             self.result.checkpoints_on_disks += 1
             return None
         if is_identical or not is_deleted_from(self._store, run, event):
-            return self._comparator.choose_moments(row, recomputed)
+            return self._comparator.compare_checkpoint(counts, recomputed)
         is_restored = recomputed.position in self._history.checkpoint_uses
         if is_restored and not recomputed.is_fully_reported:
             raise deleted_checkpoint_error(run, event)
@@ -419,7 +451,10 @@ class _Retraining:
             del self._learners[incarnation]
 
     def _merge(self, before: RunState, position: int, event: FragmentMerged) -> None:
-        """Recomputes a merge, compares it, and advances the model. Raises Differs."""
+        """Recomputes a merge, compares it, and advances the model.
+
+        Raises Differs if a delta that the recorded merge took is now left out.
+        """
         order = self._model.merge_order(before, event)
         recomputed = self._model.merge(order, position)
         if recomputed.left_out and not self.result.synthetic:
@@ -444,9 +479,9 @@ class _Retraining:
 
 
 def check_reproducible(run: RunConfig) -> None:
-    """Raises UsageError with the settings that `replay retrain` does not reproduce.
+    """Raises UsageError if the run has settings that the built-in retraining cannot repeat.
 
-    Activation checkpointing changes no bit.
+    Activation checkpointing is not among them, since it changes no result.
     """
     if run.is_scripted:
         raise UsageError(

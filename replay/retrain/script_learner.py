@@ -54,19 +54,24 @@ class ScriptLearner:
     """
 
     def __init__(self, folder: JobFolder, trained: UserModel) -> None:
+        """Prepares to retrain one recorded learner inside the process of the user's script.
+
+        `folder` has the job and the tape from `replay retrain`, and `trained` is the script's
+        model.
+        """
         self._folder = folder
         job = folder.read_job()
         self._job = job
         self._records = folder.read_tape()
         self._store = open_store(job.store, job.store_endpoint)
-        self._recomputed = open_store(folder.path.as_uri())  # checkpoints
+        self._recomputed = open_store(folder.path.as_uri())  # for recomputed checkpoints
         opened = self._records[0].event
         assert isinstance(opened, RunOpened)
         self.rules = opened.rules
         self.opening = read_opening(self._store, opened)
         self.tensors = LearnerTensors(self.opening, trained)
-        self.has_unmatched_checkpoint = False  # of this step; its digest is not the tape's
-        self.is_at_last_step = False  # of its job, with all of that step's deltas compared
+        self.has_unmatched_checkpoint = False  # this step's has another digest than the tape's
+        self.is_at_last_step = False  # the job's last step is done and compared
         self._history = read_history(self._records, self.opening)
         self.incarnation = self._history.incarnations[job.incarnation]
         self._step = self.incarnation.joined.learner_step
@@ -77,7 +82,7 @@ class ScriptLearner:
         device = next(iter(self.tensors.parameters.values())).device
         recorded = self.incarnation.joined.fingerprint
         match_torch_settings(recorded)
-        self._row = IncarnationResult(
+        self._counts = IncarnationResult(
             self.incarnation.learner,
             job.incarnation,
             fingerprint_differences(fingerprint(device), recorded),
@@ -87,19 +92,25 @@ class ScriptLearner:
         self._comparator = TapeComparator(self.opening, self._reader, self._result)
 
     def load(self) -> None:
-        """Loads what the join did: the versions, then a checkpoint, then the running statistics."""
+        """Loads what the learner loaded when it joined: weights, checkpoint and statistics."""
         for fragment, version in enumerate(self.incarnation.joined.versions):
             self.tensors.adopt(fragment, self._fetch(fragment, version), None, overwrite=True)
         if self.incarnation.moments_position:
             self._restore(self.incarnation.moments_position)
         elif self.opening.parent and self.opening.parent.is_rollback:
+            # The fork went back to an earlier merge, and the script may have loaded a later
+            # optimizer state of its own.
             self.tensors.reset_optimizers()
         self._load_statistics()
 
     def end_step(self, script_step: int, is_late: ByFragment) -> None:
-        """Does what the learner did after its next step. A late fragment waits for `adopt`."""
+        """Repeats what the learner did after its next step: deltas, merges and a checkpoint.
+
+        `is_late` tells the fragments whose merge it applied only after an evaluation. Those are
+        left to a later call of `adopt`.
+        """
         self._step += 1
-        self._row.steps += 1
+        self._counts.steps += 1
         self.has_unmatched_checkpoint = False
         boundary = self._boundary
         for position, offer in boundary.offers.items():
@@ -109,6 +120,7 @@ class ScriptLearner:
             self.tensors.reset_optimizers()
         if boundary.checkpoint is not None:
             position, stored = boundary.checkpoint
+            # A checkpoint includes the quantization errors that the learner had yet to send.
             take = self._encoder.take_residual
             self._checkpoint_residuals = {residual: take(residual) for residual in stored.residuals}
             if position in self._job.checkpoints:
@@ -116,14 +128,14 @@ class ScriptLearner:
         self.is_at_last_step = self._step >= self._job.last_step
 
     def adopt(self, is_due: ByFragment) -> None:
-        """Applies those of the current step's merges whose fragment is due."""
+        """Applies the merged versions that the learner applied at this step, where `is_due`."""
         boundary = self._boundary
         for adoption in boundary.adoptions:
             if is_due(adoption.fragment):
                 fragment = adoption.fragment
                 version = self._fetch(fragment, adoption.version)
                 self.tensors.adopt(fragment, version, adoption.merged_step, boundary.is_reset)
-                self._row.adoptions += 1
+                self._counts.adoptions += 1
 
     def show(self, merge: int) -> None:
         """Puts the merged weights as of this merge into the model, as for an evaluation."""
@@ -131,9 +143,10 @@ class ScriptLearner:
         self.tensors.show_merged({index: self._fetch(index, number) for index, number in versions})
 
     def capture(self) -> None:
-        """Recomputes the current step's checkpoint, and saves it for a later incarnation.
+        """Recomputes the current step's checkpoint, and saves it for a later restart.
 
-        Its digest differs if a generator is not seeded. The deltas show whether that matters.
+        Its digest differs from the tape's if the script has a random generator without a seed.
+        Later deltas show whether that matters.
         """
         assert self._boundary.checkpoint is not None
         position, stored = self._boundary.checkpoint
@@ -147,7 +160,7 @@ class ScriptLearner:
 
     def write_outcome(self, missing_blob: str, was_quit: bool) -> None:
         first = self._result.first_difference
-        outcome = ScriptOutcome(self._row, first, self.is_at_last_step, missing_blob, was_quit)
+        outcome = ScriptOutcome(self._counts, first, self.is_at_last_step, missing_blob, was_quit)
         self._folder.write_outcome(outcome)
 
     @property
@@ -155,12 +168,15 @@ class ScriptLearner:
         return self.incarnation.boundaries.get(self._step) or StepBoundary()
 
     def _compare(self, position: int, offer: DeltaOffered, script_step: int) -> None:
-        """Recomputes a delta and compares it. The first difference names the script's step."""
+        """Recomputes a delta, and compares it with the tape if it is within the job's scope.
+
+        If it is the first that differs, the description gets the script's step number.
+        """
         copy = self.tensors.copy(offer.fragment, self._step)
         encoded = self._encoder.encode(copy.value, position, offer)
         if position > self._job.compared_position:
             return
-        self._comparator.compare_delta(self._row, position, offer, encoded)
+        self._comparator.compare_delta(self._counts, position, offer, encoded)
         first = self._result.first_difference
         if first is not None and first.position == position:
             text = (
@@ -189,6 +205,7 @@ class ScriptLearner:
         ]
         is_own = self.incarnation.joined.moments.source == "own"
         loaded = self.tensors.read_checkpoint(store, blobs, is_own)
+        # Quantization errors that were yet to be sent are restored only from the learner's own.
         wanted = [*map(self._residual_at, stored.residuals)] if is_own else []
         self._encoder.residuals |= residuals_from_arrays(
             loaded.value.extra, wanted, self.opening.layout, run.codecs.delta
@@ -201,14 +218,15 @@ class ScriptLearner:
         return Residual(position, offer.fragment, offer.learner_step)
 
     def _load_statistics(self) -> None:
-        """Loads the newest running statistics, as of BatchNorm, from before the join."""
+        """Loads the running statistics (BatchNorm's, say) that were newest at the join."""
         earlier = (record.event for record in self._records[: self._job.incarnation])
         events = self.opening.buffers, *earlier
         stored = [event for event in events if isinstance(event, BuffersStored)]
         if not stored:
             return
         newest = max(stored, key=lambda event: event.step)
-        with suppress(BlobMissing):  # few scripts train with them, and then the deltas show it
+        # They may have been deleted. They rarely affect training, and then the deltas will differ.
+        with suppress(BlobMissing):
             key = key_of_buffers(self.opening.run.name, newest)
             arrays = read_tensors(self._store, key, newest.manifest)
             self.tensors.write_statistics({name: array.tobytes() for name, array in arrays.items()})
@@ -218,9 +236,10 @@ class RecordedVersions:
     """The versions of each fragment that a tape names."""
 
     def __init__(self, records: Sequence[Envelope], opening: Opening) -> None:
+        """Lists, for each fragment, the blobs of every version and the merge that made it."""
         state = fold(initial_state(opening), records[0])
         self._names = [[state.version_name(index)] for index in range(opening.layout.fragments)]
-        self._merges: list[list[int]] = [[] for _ in self._names]  # of each later version
+        self._merges: list[list[int]] = [[] for _ in self._names]  # without the initial version
         for record in records:
             event = record.event
             if isinstance(event, FragmentMerged):

@@ -34,6 +34,11 @@ class RetrainedMember:
     hang_report = None
 
     def __init__(self, folder: str, trained: UserModel) -> None:
+        """Stands in for a learner's connection to its run, so that a script can be retrained.
+
+        The script's session reads `view` as in a live run. Its values come from the journal, in
+        which the learner recorded what it saw at each step. `folder` has the job to do.
+        """
         if has_ranks():
             raise UsageError("retraining runs one rank; start the script without torchrun")
         _shorten_own_warnings()
@@ -71,9 +76,13 @@ class RetrainedMember:
             learner.load()
 
     def step(self, report: StepReport) -> None:
-        """Repeats what the learner did after this step. Ends the process when the job is done."""
+        """Repeats what the learner did after an optimizer step; exits when the job is done.
+
+        At the last step, a checkpoint that does not match gets one more chance: the learner may
+        have made it only when it left, so the script may run on to `leave`.
+        """
         learner = self._learner
-        if learner.is_at_last_step:  # it has not left here, so its checkpoint is as good as it gets
+        if learner.is_at_last_step:  # the script trains on instead of leaving
             self._exit()
         self._step += 1
         self._tokens += report.tokens
@@ -85,6 +94,7 @@ class RetrainedMember:
             learner.end_step(self.view.script_step, lambda index: (self._step, index) in self._late)
         if learner.is_at_last_step and not learner.has_unmatched_checkpoint:
             self._exit()
+        # The view moves to what the learner saw after this step, and after any wait that followed.
         self._follow_journal(STEP_CALL)
         self._follow_journal(HOLD_CALL)
 
@@ -131,7 +141,11 @@ class RetrainedMember:
         self.leave("failed", 0.0)
 
     def _follow_journal(self, call: int) -> bool:
-        """Moves the view to this call of the current step. Returns whether that has an entry."""
+        """Updates `view` to what the learner saw at this call after the current step.
+
+        The calls that a session makes after one step are numbered, and the journal's entries are in
+        the order of step and call. Returns whether there is an entry for exactly this call.
+        """
         self._call = call
         moment = self._step, call
         while self._entries and self._entries[0].moment <= moment:

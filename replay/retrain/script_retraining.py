@@ -48,11 +48,12 @@ ENDED_EARLY_ADVICE = (
 def retrain_script(
     source: TapeSource, scope: RetrainScope, command: Sequence[str], notify: Notify
 ) -> RetrainResult:
-    """Runs the command in a sandbox for each incarnation of the scope, and collects the results.
+    """Retrains a run by running the user's script again, and compares it with the tape.
 
-    Raises UsageError before the command starts if an incarnation cannot be retrained.
+    The command runs in a sandbox, once for each start of a learner (incarnation) in the scope.
+    Raises UsageError before the first if one of them cannot be retrained.
     """
-    source = source.as_far_as_recorded(notify)  # an incident may have killed the whole run
+    source = source.as_far_as_recorded(notify)  # a run that was killed has no sealed tape
     records = list(source.envelopes())
     opened = opening_event(records[0] if records else None, source)
     scope = scope.on_tape(source.run, records)
@@ -78,16 +79,20 @@ def retrain_script(
             folder.write_job(job)
             variables = script_variables(incarnation, folder, command)
             status = sandboxes[incarnation.learner].run(variables)
-            _add_outcome(result, _checked(folder.read_outcome(), command, status, notify))
+            _add_outcome(
+                result, _require_usable_outcome(folder.read_outcome(), command, status, notify)
+            )
     return result
 
 
 def plan_jobs(
     history: TrainingHistory, scope: RetrainScope, store: BlobStore, run: str, endpoint: str | None
 ) -> list[ScriptJob]:
-    """The incarnations to retrain, in the order of their joins, each with its last step.
+    """Plans which starts of learners (incarnations) to retrain, and each up to which step.
 
-    It plans from the last one, which may need a checkpoint of an earlier one.
+    One may have loaded a checkpoint that the store no longer has. Then the earlier incarnation that
+    wrote it must be retrained that far too, so the plan is made backwards. The result is in the
+    order of the joins.
     """
     assert scope.until is not None
     jobs = []
@@ -116,7 +121,7 @@ def _offered_steps(incarnation: IncarnationHistory, until: int) -> Iterator[int]
 
 
 def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) -> None:
-    """Raises UsageError unless the tape has the steps of this incarnation's script."""
+    """Raises UsageError unless the tape has this learner's journal of its script's steps."""
     if history.is_synthetic:
         raise UsageError(
             "a synthetic tape has no script's steps; to train a script under its failures, pass "
@@ -147,7 +152,11 @@ def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
 def script_variables(
     incarnation: IncarnationHistory, folder: JobFolder, command: Sequence[str] = ()
 ) -> dict[str, str]:
-    """The variables that give the command the folder's job, and the learner's GPUs and threads."""
+    """The environment variables that make the user's script retrain the job in `folder`.
+
+    They replace its connection to a run by `RetrainedMember`, and give it as many GPUs and threads
+    as the recorded learner had.
+    """
     role = next(decode_journal(bytes(incarnation.journal))).role
     launch = Launch(run=str(folder.path), learner=incarnation.learner, role=role, member=MEMBER)
     launch = replace(launch, files=shlex.join(named_files(command)))
@@ -158,12 +167,13 @@ def script_variables(
     return variables
 
 
-def _checked(
+def _require_usable_outcome(
     outcome: ScriptOutcome | None, command: Sequence[str], status: int, notify: Notify
 ) -> ScriptOutcome:
-    """Returns a job's outcome, or raises if the script has ended before its last step.
+    """Returns what a retrained script has reported, or raises if it ended too early.
 
-    An early end is only noted if the report has a difference to show.
+    `status` is its exit status. An early end is only a notice if a difference was found before,
+    since the report should show that.
     """
     line = f"`{shlex.join(command)}`"
     if outcome is None and not status:
@@ -181,8 +191,11 @@ def _checked(
 
 
 def _add_outcome(result: RetrainResult, outcome: ScriptOutcome) -> None:
-    """Adds a job's row and first difference to the result. Raises if it lacked a blob."""
-    row = outcome.row
+    """Adds one retrained script's counts and first difference to the overall result.
+
+    Raises if the script lacked a blob, and names retention as the cause if it has deleted any.
+    """
+    row = outcome.row  # of the report's table
     if outcome.missing_blob and result.horizon.position:
         raise BeyondHorizon(
             f"run {result.run}: retraining learner {row.learner} needs every merge since its join, "
