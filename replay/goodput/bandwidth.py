@@ -30,7 +30,11 @@ FRAGMENTS = 24
 
 
 def traffics() -> tuple[Payload, Payload, Payload]:
-    """Data parallelism in bf16; the decoupled method with bf16 and with int4 deltas."""
+    """What each method sends per step, for the bandwidths of the paper's table 13.
+
+    The sizes are parameters times bits. `hidden` and `spread` describe how much of a transfer
+    overlaps with computing. The paper does not state them, so they are fitted to its table.
+    """
     fragment = PARAMETERS_BILLIONS / FRAGMENTS
     return (
         Payload("data parallel", PARAMETERS_BILLIONS * 16, hidden=0.69, spread=1.0),

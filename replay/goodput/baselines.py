@@ -29,13 +29,14 @@ def run_with_barrier(
     until_seconds: float,
     uniforms: Iterator[float],
 ) -> BarrierOutcome:
-    """Simulates rounds that end when the K-th fastest learner has trained H steps.
+    """Simulates the goodput of training that stops at a barrier, for comparison.
 
-    Decoupled DiLoCo has no such barrier. The paper's K = M without a grace window has one (table
-    5), and it is an upper bound on the cost of a larger quorum.
+    A round ends when `quorum` learners have each trained `inner_steps` steps. Faster learners wait.
+    Slower ones are interrupted, and their partial work still counts. The time for the steps varies
+    by ± `jitter` per learner and round.
 
-    Faster learners wait. Slower ones are interrupted, and their partial work still counts, weighted
-    by tokens and steps. Step time varies by +- `jitter` per learner and round.
+    Decoupled DiLoCo has no such barrier. The paper's table 5 has one, and it is an upper bound on
+    the cost of a larger quorum.
     """
     sync = scenario.sync
     timelines = [Timeline(history.intervals) for history in histories]
@@ -73,6 +74,11 @@ class Timeline:
     """
 
     def __init__(self, intervals: SteppingIntervals) -> None:
+        """Sums up the intervals in which a learner steps, for lookups by binary search.
+
+        `_stepped[i]` is the time in the intervals before the i-th. `_worked[i]` weights that by
+        each interval's share, the fraction of the learner's chips that were up.
+        """
         self._begins = intervals.begins
         self._ends = intervals.ends
         self._shares = intervals.shares
@@ -136,22 +142,26 @@ def young_interval_seconds(mtbf_seconds: float, save_seconds: float) -> float:
 def simulate_job(
     job: CheckpointedJob, failures: int, uniforms: Iterator[float]
 ) -> dict[str, float]:
-    """Simulates `failures` failures of a job. Returns the fractions of time by class."""
+    """Simulates a job that restarts from checkpoints; returns where its time goes.
+
+    The job alternates between working and saving. Each of the `failures` loses the work since the
+    last checkpoint, and is followed by a restore, which can fail too.
+    """
     seconds = dict.fromkeys(CHECKPOINT_CLASSES, 0.0)
     cycle = job.interval_seconds + job.save_seconds
     restoring = False
     for _ in range(failures):
-        remaining = -math.log1p(-next(uniforms)) * job.mtbf_seconds  # until the next failure
+        remaining = -math.log1p(-next(uniforms)) * job.mtbf_seconds  # exponential gap
         if restoring:
             spent = min(remaining, job.restore_seconds)
             seconds["restore"] += spent
             remaining -= spent
             if remaining <= 0.0:
                 continue
-        saved = remaining // cycle
-        rest = remaining - saved * cycle
-        seconds["useful"] += saved * job.interval_seconds
-        seconds["checkpoint_save"] += saved * job.save_seconds
+        checkpoints = remaining // cycle
+        rest = remaining - checkpoints * cycle
+        seconds["useful"] += checkpoints * job.interval_seconds
+        seconds["checkpoint_save"] += checkpoints * job.save_seconds
         seconds["lost_work"] += rest  # includes an unfinished checkpoint
         restoring = True
     total = sum(seconds.values())
@@ -159,9 +169,13 @@ def simulate_job(
 
 
 def known_jobs() -> dict[str, CheckpointedJob]:
-    """Five reference jobs for validating the simulation, each with Young's checkpoint interval."""
+    """Five reference jobs, by name, on which the simulation of checkpoints is validated.
+
+    Each saves at the interval that Young's formula gives as the best.
+    """
     year = 365.25 * 86400.0
     jobs = (
+        # Name, then seconds: between failures of the job, to save, and to restore.
         ("16,384 GPUs, as Llama 3 405B", 5.8 * year / 16_384, 60.0, 600.0),
         ("16,384 GPUs at 3.4 years", 3.4 * year / 16_384, 120.0, 900.0),
         ("100,000 GPUs, restore 15 min", 3.4 * year / 100_000, 30.0, 900.0),

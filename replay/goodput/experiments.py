@@ -45,7 +45,11 @@ class Cell:
 
 
 def simulate_cell(scenario: Scenario, length: RunLength) -> Cell:
-    """Simulates one cluster over the seeds."""
+    """Simulates one cluster with several seeds, and averages goodput and uptime, in percent.
+
+    That is one cell of the paper's table 1. `badput` has the time that is not useful, by cause, and
+    `goodput_error` is the standard error of the mean.
+    """
     outcomes = [
         summarize_learners(simulate_histories(scenario, length.seconds, seed), length.seconds)
         for seed in range(length.seed, length.seed + length.seeds)
@@ -77,7 +81,10 @@ def simulate_cell(scenario: Scenario, length: RunLength) -> Cell:
 def simulate_table(
     scenario: Scenario, clocks: Sequence[Clock], length: RunLength, report_progress: ReportProgress
 ) -> Iterator[Cell]:
-    """The 30 cells of the paper's table 1, for each clock; only the cluster varies."""
+    """Simulates the 30 clusters of the paper's table 1, once for each of the `clocks`.
+
+    A clock says when chips can fail: only while steps are executed, or at any time.
+    """
     done = 0
     total = len(clocks) * len(TABLE_1) * len(CHIPS)
     for clock in clocks:
@@ -114,13 +121,13 @@ def compare_with_paper(cells: Iterable[Cell]) -> PaperErrors:
 
 
 def simulate_rounds(scenario: Scenario, days: float, seed: int) -> RoundsOutcome:
-    """Simulates the merge rounds under the failures of one seed."""
+    """Simulates the learners' chip failures for one seed, and then their merge rounds."""
     seconds = days * DAY_SECONDS
     learners = range(scenario.cluster.learners)
     histories = simulate_histories(scenario, seconds, seed)
-    steps = [draws.uniforms(seed, draws.ROUNDS, learner) for learner in learners]
-    syncer = draws.uniforms(seed, draws.SYNCER)
-    return RoundsSimulation(scenario, histories, seconds, steps, syncer).run()
+    step_draws = [draws.uniforms(seed, draws.ROUNDS, learner) for learner in learners]
+    syncer_draws = draws.uniforms(seed, draws.SYNCER)
+    return RoundsSimulation(scenario, histories, seconds, step_draws, syncer_draws).run()
 
 
 def simulate_barrier(scenario: Scenario, days: float, seed: int) -> BarrierOutcome:

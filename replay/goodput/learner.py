@@ -60,7 +60,7 @@ class LearnerHistory:
 def simulate_learner(
     scenario: Scenario, learner: int, until_seconds: float, uniforms: Iterator[float]
 ) -> LearnerHistory:
-    """Simulates from 0 to `until_seconds`, starting with all slices up."""
+    """Simulates one learner under random chip failures, from time 0 with all chips up."""
     simulation = _LearnerSimulation(scenario, learner, until_seconds, uniforms)
     while simulation.now < until_seconds:
         simulation.advance()
@@ -70,11 +70,16 @@ def simulate_learner(
 
 
 class _LearnerSimulation:
-    """One learner's state in time. `hazard_left` is the exposed time until its next failure."""
+    """One learner's state in time. `seconds_to_failure` runs only while its chips can fail."""
 
     def __init__(
         self, scenario: Scenario, learner: int, until: float, uniforms: Iterator[float]
     ) -> None:
+        """Starts one learner with all of its slices up, and draws its first failure.
+
+        A slice is a group of chips that go down together. An `elastic` learner trains on without
+        it. With the wall clock, chips also fail while the learner is not stepping.
+        """
         failures = scenario.failures
         costs = scenario.costs
         self.until = until
@@ -95,57 +100,70 @@ class _LearnerSimulation:
         self.return_times: list[float] = []  # heap of the recovery times of failed slices
         self.now = 0.0
         self.failures = 0
-        self.hazard_left = self._draw_hazard()
+        self.seconds_to_failure = self._draw_seconds_to_failure()
 
     def advance(self) -> None:
-        """Makes one transition: restart, wait for slices, scale up or train."""
-        if self.return_times and not self.elastic:
+        """Simulates the learner's next phase: a restart, a wait, a resize or training.
+
+        A slice is a group of chips that go down together. `return_times` is a heap of the times at
+        which the failed ones come back. A learner that is not elastic needs all of its slices.
+        """
+        failed_slices = len(self.return_times)
+        next_return = self.return_times[0] if failed_slices else math.inf
+        if failed_slices and not self.elastic:
             self._restart()
-        elif len(self.return_times) >= self.slices and self.return_times[0] > self.now:
-            self._pause("waiting", self.return_times[0] - self.now)
-        elif self.return_times and self.return_times[0] <= self.now:
+        elif next_return <= self.now:
             self._scale_up()
+        elif failed_slices >= self.slices:
+            self._pause("waiting", next_return - self.now)
         else:
             self._train()
 
     def _train(self) -> None:
-        """Steps until a slice recovers, a chip fails or the simulation ends."""
+        """Simulates steps until a chip fails, a failed slice of chips returns, or time is up.
+
+        `return_times` is a heap of the times at which the failed slices come back.
+        """
         step = self.step
         now = self.now
-        safe_steps = self.hazard_left // step  # complete steps before the next failure
+        safe_steps = self.seconds_to_failure // step  # complete steps before the next failure
         steps = math.ceil((self.until - now) / step)
         if self.return_times:
             steps = min(steps, max(1, math.ceil((self.return_times[0] - now) / step)))
-        share = 1.0 - len(self.return_times) / self.slices
+        active_fraction = 1.0 - len(self.return_times) / self.slices
         if steps <= safe_steps:
-            self.hazard_left -= steps * step
-            self._record_steps(steps * step, 0.0, share)
+            self.seconds_to_failure -= steps * step
+            self._record_steps(steps * step, 0.0, active_fraction)
             return
         # The failing step runs to completion. Slices that fail during it drop out at its end.
         length = (safe_steps + 1) * step
-        self.hazard_left -= length
+        self.seconds_to_failure -= length
         end = now + length
         failed = False
-        while self.hazard_left <= 0.0:
+        while self.seconds_to_failure <= 0.0:
             if self._fail_slice(end):
                 failed = True
-            self.hazard_left += self._draw_hazard()
+            self.seconds_to_failure += self._draw_seconds_to_failure()
         is_step_lost = failed and not self.keeps_failing_step
-        self._record_steps(length, step if is_step_lost else 0.0, share)
+        self._record_steps(length, step if is_step_lost else 0.0, active_fraction)
         if failed and self.elastic:
             self._scale_down()
 
-    def _record_steps(self, length: float, lost: float, share: float) -> None:
-        """Records stepping time, truncated at the end of the simulation."""
+    def _record_steps(self, length: float, lost: float, active_fraction: float) -> None:
+        """Advances time by `length` seconds of steps, and books them as useful or wasted.
+
+        The last `lost` seconds are a step that a failure has spoiled. Only `active_fraction` of the
+        chips work; the rest count as missing. Time beyond the simulation's end is cut off.
+        """
         begin = self.now
         end = min(self.now + length, self.until)
         kept = max(0.0, min(end, begin + length - lost) - begin)
-        self.seconds["useful"] += kept * share
-        self.seconds["lost_step"] += (end - begin - kept) * share
-        self.seconds["missing"] += (end - begin) * (1.0 - share)
+        self.seconds["useful"] += kept * active_fraction
+        self.seconds["lost_step"] += (end - begin - kept) * active_fraction
+        self.seconds["missing"] += (end - begin) * (1.0 - active_fraction)
         self.intervals.begins.append(begin)
         self.intervals.ends.append(end)
-        self.intervals.shares.append(share)
+        self.intervals.shares.append(active_fraction)
         self.now = end
 
     def _scale_down(self) -> None:
@@ -165,7 +183,10 @@ class _LearnerSimulation:
             self._scale_down()
 
     def _restart(self) -> None:
-        """Waits for all slices, then restarts. Another failure starts this over."""
+        """Waits until all failed chips are back, then restarts the learner.
+
+        `_pause` is False if another failure interrupts it, and then this starts over.
+        """
         while self.now < self.until:
             if not self._pause("detection", self.costs.detection_seconds):
                 continue
@@ -177,18 +198,22 @@ class _LearnerSimulation:
                 return
 
     def _pause(self, kind: str, length: float) -> bool:
-        """Spends time without stepping; False when a failure cut it short (wall clock only)."""
+        """Spends `length` seconds without stepping; returns False if a failure interrupts that.
+
+        Chips fail during a pause only with the wall clock. A failure in a slice of chips that is
+        down already changes nothing. The time is booked as `kind`.
+        """
         if kind in ("waiting", "restart"):
             self.outages.append(self.now)
-        while self.uses_wall_clock and self.hazard_left < length and self.now < self.until:
-            length -= self.hazard_left
-            self._record_pause(kind, self.hazard_left)
+        while self.uses_wall_clock and self.seconds_to_failure < length and self.now < self.until:
+            length -= self.seconds_to_failure
+            self._record_pause(kind, self.seconds_to_failure)
             failed = self._fail_slice(self.now)
-            self.hazard_left = self._draw_hazard()
+            self.seconds_to_failure = self._draw_seconds_to_failure()
             if failed:
                 return False
         if self.uses_wall_clock:
-            self.hazard_left -= length
+            self.seconds_to_failure -= length
         self._record_pause(kind, length)
         return True
 
@@ -198,7 +223,10 @@ class _LearnerSimulation:
         self.now = end
 
     def _fail_slice(self, time: float) -> bool:
-        """Applies one failure. Returns False if it hits a slice that is already down."""
+        """Fails a random slice of chips, and draws when it will return.
+
+        Returns False, and changes nothing, if the failure hits a slice that is down already.
+        """
         if not self.elastic:  # recovered slices can fail again while they wait for the others
             while self.return_times and self.return_times[0] <= time:
                 heappop(self.return_times)
@@ -208,7 +236,7 @@ class _LearnerSimulation:
         self.failures += 1
         return True
 
-    def _draw_hazard(self) -> float:
+    def _draw_seconds_to_failure(self) -> float:
         return -math.log1p(-next(self.uniforms)) / self.rate
 
 
@@ -244,9 +272,11 @@ def return_delay_of(mean_seconds: float, a: float, c: float) -> ReturnDelay:
 
 
 def _mean_of_scale_one(a: float, c: float) -> float:
-    """The mean delay at scale 1: Gamma(1 + 1/c) where a = 1, else by Simpson's rule.
+    """The mean of the exponentiated Weibull distribution with exponent a, shape c and scale 1.
 
-    mean = integral of x(u) du over 0 <= u < 1; u = 1 - v^4 flattens the logarithm at u = 1.
+    For a = 1 it is Gamma(1 + 1/c). Otherwise it is the integral of the quantile function x(u) from
+    0 to 1, by Simpson's rule. x grows without bound at u = 1, so u = 1 - v^4 is substituted, which
+    gives the factor 4 v^3.
     """
     if a == 1.0:
         return math.gamma(1.0 + 1.0 / c)
@@ -301,7 +331,8 @@ def summarize_learners(histories: Sequence[LearnerHistory], until_seconds: float
 def _up_at_least(histories: Sequence[LearnerHistory], until_seconds: float) -> tuple[float, ...]:
     """For each k from 0 to M, the fraction of time in which at least k learners step.
 
-    It sweeps over all interval endpoints. On ties, an end sorts before a start.
+    The learners' intervals of stepping are swept in the order of time, counting +1 at each start
+    and -1 at each end. On ties, an end comes first.
     """
     begins = np.concatenate([np.array(history.intervals.begins) for history in histories])
     ends = np.concatenate([np.array(history.intervals.ends) for history in histories])

@@ -30,7 +30,10 @@ PANELS = ("goodput", "uptime")
 
 
 def write_plot(path: Path, cells: Sequence[Cell]) -> None:
-    """Writes PNG, SVG or HTML, depending on the suffix. An SVG shows only the first clock."""
+    """Plots simulated goodput and uptime as PNG, SVG or HTML, depending on the suffix.
+
+    Results are grouped by their failure model (`clock`). An SVG shows only the first.
+    """
     clocks: dict[str, list[Cell]] = {}
     for cell in cells:
         clocks.setdefault(cell.clock, []).append(cell)
@@ -47,7 +50,7 @@ def write_plot(path: Path, cells: Sequence[Cell]) -> None:
 
 
 def html_of(clocks: dict[str, list[Cell]]) -> str:
-    """A page with a picture and a table of numbers for each clock."""
+    """A page with a chart and tables for the results of each failure model (`clock`)."""
     parts = [
         "<!doctype html><html lang='en'><meta charset='utf-8'><title>Goodput</title>",
         "<style>body{font:14px sans-serif;margin:2em;max-width:60em}td,th{padding:2px 10px;"

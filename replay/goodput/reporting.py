@@ -37,7 +37,10 @@ WIDTH = 110
 def report_table(
     scenario: Scenario, clocks: list[Clock], length: RunLength, plots: list[Path]
 ) -> dict[str, object]:
-    """The paper's table 1, for each clock."""
+    """Simulates the paper's table 1 and prints it beside the paper's; returns it for `--json`.
+
+    This is done for each of the `clocks`, which say when chips can fail. `plots` are files to draw.
+    """
     with progress("simulating") as report_progress:
         cells = list(simulate_table(scenario, clocks, length, report_progress))
     errors = {}
@@ -59,7 +62,11 @@ def report_table(
 def report_cluster(
     scenario: Scenario, clocks: list[Clock], length: RunLength, rounds_days: float
 ) -> dict[str, object]:
-    """One cluster, and its merge rounds under the first clock."""
+    """Simulates one cluster and prints where its time goes; returns that for `--json`.
+
+    There is a column for each of the `clocks`, which say when chips can fail. With `rounds_days`,
+    it also simulates the merge rounds for so long, and a barrier for comparison.
+    """
     cells = []
     with progress("simulating") as report_progress:
         for done, clock in enumerate(clocks, 1):
@@ -81,7 +88,10 @@ def report_cluster(
 
 
 def report_bandwidth() -> dict[str, object]:
-    """Table 13: one row per setting and method, with the paper's figures in parentheses."""
+    """Prints the bandwidth that each method needs, beside the paper's table 13.
+
+    Returns the same figures for `--json`.
+    """
     headers = (f"{100 * utilisation:g} %" for utilisation in UTILISATIONS)
     table = _table("Gbit/s for a compute utilisation, 5 B model", "step, sites", "method", *headers)
     rows = []
@@ -100,8 +110,11 @@ def report_bandwidth() -> dict[str, object]:
 
 
 def report_checkpoints(seed: int) -> dict[str, object]:
-    """The exact formula beside the simulation, and where the time went."""
-    badput = baselines.CHECKPOINT_CLASSES[1:]
+    """Prints the efficiency of jobs that restart from checkpoints; returns it for `--json`.
+
+    Each reference job has the value of Daly's exact formula, and the simulated time by cause.
+    """
+    badput = baselines.CHECKPOINT_CLASSES[1:]  # all but "useful"
     table = _table("data parallel with checkpoints, percent", "", "Daly", "simulated", *badput)
     rows = []
     for index, (name, job) in enumerate(baselines.known_jobs().items()):
@@ -116,7 +129,12 @@ def report_checkpoints(seed: int) -> dict[str, object]:
 
 
 def report_scavenging(scenario: Scenario, trace: str) -> dict[str, object]:
-    """Time to the token budget relative to the base cluster, and badput."""
+    """Prints how much preemptible extra learners speed up a run; returns that for `--json`.
+
+    It compares decoupled and data-parallel training. Each has its time to a fixed amount of work,
+    relative to the base cluster alone, and its wasted time (badput). `trace` says when the extra
+    learners are available.
+    """
     settings = scenario.scavenging
     base = float(scenario.cluster.learners)
     availability = load_availability(scenario, trace)
@@ -143,7 +161,11 @@ def report_scavenging(scenario: Scenario, trace: str) -> dict[str, object]:
 
 
 def load_availability(scenario: Scenario, trace: str) -> Availability:
-    """The extra learners that `--scavenge` names."""
+    """When extra, preemptible learners are available, from the value of `--scavenge`.
+
+    "work" is during half of the work in each period, and "clock" during a fraction of its time.
+    Anything else is the path of a trace file.
+    """
     settings = scenario.scavenging
     base = float(scenario.cluster.learners)
     period_seconds = settings.period_hours * 3600.0
@@ -160,7 +182,7 @@ def _print(table: Table | str) -> None:
 
 
 def cell_json(cell: Cell) -> dict[str, object]:
-    """The fields of a cell, in percent."""
+    """The simulated goodput and uptime of one cluster for `--json`, in percent."""
     return {
         "learners": cell.learners,
         "elastic": cell.elastic,
@@ -179,7 +201,7 @@ def errors_json(errors: PaperErrors) -> dict[str, float]:
 
 
 def rounds_json(outcome: RoundsOutcome) -> dict[str, object]:
-    """Token shares and the syncer wait are in percent."""
+    """The statistics of simulated merge rounds for `--json`; fractions are in percent."""
     return {
         "opened": outcome.opened,
         "merges": outcome.merges,
@@ -210,7 +232,7 @@ def errors_line(clock: str, errors: PaperErrors) -> str:
 
 
 def cells_table(cells: Sequence[Cell]) -> Table:
-    """The time breakdown of one cluster, with one column per clock."""
+    """A table of where one cluster's time goes, with a column for each failure model."""
     table = _table(
         "fraction of all chip time, percent", "", *(f"{cell.clock} clock" for cell in cells)
     )

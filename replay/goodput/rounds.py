@@ -84,6 +84,11 @@ class RoundsSimulation:
         steps: Sequence[Iterator[float]],
         syncer: Iterator[float],
     ) -> None:
+        """Prepares to simulate merge rounds until `until`, given when each learner is up.
+
+        `steps` are each learner's random numbers for its step times, and `syncer` those for the
+        syncer's outages. A cycle of `inner_steps` steps has one round for each fragment.
+        """
         self.sync = scenario.sync
         self.until = until
         self.step_seconds = median_low(
@@ -91,9 +96,11 @@ class RoundsSimulation:
         )
         self.pace_seconds = self.sync.inner_steps / self.sync.fragments * self.step_seconds
         overlap = self.sync.fragments if self.sync.overlap == "auto" else self.sync.overlap
-        share = min(AWAITED_CYCLE_FRACTION, overlap / self.sync.fragments)
-        self._upload_seconds_max = share * self.sync.inner_steps * self.step_seconds
-        self._pause_seconds = self._upload_seconds_max * min(1.0, self.sync.gamma / share)
+        # A round waits for uploads that take at most this fraction of a cycle.
+        cycle_fraction = min(AWAITED_CYCLE_FRACTION, overlap / self.sync.fragments)
+        self._upload_seconds_max = cycle_fraction * self.sync.inner_steps * self.step_seconds
+        # How long a round may wait for a learner that has paused; `gamma` limits all waiting.
+        self._pause_seconds = self._upload_seconds_max * min(1.0, self.sync.gamma / cycle_fraction)
         self.learners = [
             RoundsLearner(history.intervals, scenario, number, draws)
             for number, (history, draws) in enumerate(zip(histories, steps, strict=True))
@@ -106,18 +113,22 @@ class RoundsSimulation:
         self.unmerged: list[int] = []
         self.has_open_round = [False] * self.sync.fragments
         self.next_opening = 0.0
-        self.quorum_seconds = self.step_seconds
-        self.contributors = [0] * (len(histories) + 1)
-        self.weights = 0.0
-        self.timeout_points = 0
+        self.quorum_seconds = self.step_seconds  # until a round has its quorum, averaged
+        self.contributors = [0] * (len(histories) + 1)  # merges, by their number of learners
+        self.weights = 0.0  # the effective number of learners, summed over the merges
+        self.timeout_points = 0  # rises when rounds wait for a learner in vain
 
     def run(self) -> RoundsOutcome:
-        """Processes events ordered by time, then kind, then learner or round."""
+        """Runs the discrete-event simulation of merge rounds, and returns its statistics.
+
+        An event's `subject` is a learner, or for CLOSE and MERGED a round. OFFER ends an upload,
+        READY ends the download of a merge, and WAKE tries to open the next round.
+        """
         for index, learner in enumerate(self.learners):
             self._schedule(learner.first_boundary(), STEP, index)
-        self._schedule(0.0, WAKE, 0)
+        self._schedule(0.0, WAKE, subject=0)
         for outage in self.outages:
-            self._schedule(outage.end, WAKE, 0)
+            self._schedule(outage.end, WAKE, subject=0)
         while self.events and self.events[0].time < self.until:
             now, kind, subject, round_number = heappop(self.events)
             if kind == STEP:
@@ -136,7 +147,11 @@ class RoundsSimulation:
         return self._outcome()
 
     def _outcome(self) -> RoundsOutcome:
-        """Sums up the rounds, and what became of the learners' tokens."""
+        """Sums up the rounds, and what became of the learners' tokens.
+
+        `weights_effective` is the mean effective number of learners in a merge, and `syncer_wait`
+        the fraction of their time in which they were blocked by a late merge.
+        """
         merges = sum(self.contributors)
         tokens = dict.fromkeys(("merged", "overwritten", "left_out", "open"), 0.0)
         for learner in self.learners:
@@ -169,7 +184,10 @@ class RoundsSimulation:
             self._schedule(boundary, STEP, index)
 
     def _open(self, now: float) -> None:
-        """Opens the next round when it is due, the overlap allows it, and the syncer is up."""
+        """Opens the next round, which asks all learners for a fragment, if it may open now.
+
+        It must be due, the syncer must be up, and fewer than `overlap` rounds may be unmerged.
+        """
         fragment = len(self.rounds) % self.sync.fragments
         is_syncer_down = self._syncer_up_at(now) > now
         if now < self.next_opening or self.has_open_round[fragment] or is_syncer_down:
@@ -178,7 +196,7 @@ class RoundsSimulation:
         if len(self.unmerged) >= overlap:
             return
         self.next_opening = now + self.pace_seconds
-        self._schedule(self.next_opening, WAKE, 0)
+        self._schedule(self.next_opening, WAKE, subject=0)
         self.unmerged.append(len(self.rounds))
         self.rounds.append(_Round(fragment, now, now + window_seconds))
         self.has_open_round[fragment] = True
@@ -186,9 +204,12 @@ class RoundsSimulation:
             self._upload(now, index)
 
     def _overlap_and_window(self) -> tuple[int, float]:
-        """How many rounds may be unmerged at once, and the seconds that a window may stay open.
+        """How many rounds may be unmerged at once, and for how many seconds one collects deltas.
 
-        It follows the syncer's `pace_of` (paper Eq. 3).
+        Enough rounds overlap to keep the pace, given how long one is busy. A round collects until
+        the awaited learners can have answered, and at least until the quorum plus a grace period.
+        That is the fraction `gamma` of the time that the overlap leaves spare (the slack of the
+        paper's Eq. 3), and at most a step. This mirrors the syncer's `pace_of`.
         """
         sync = self.sync
         step = self.step_seconds
@@ -197,6 +218,7 @@ class RoundsSimulation:
         fetch = median(learner.down_seconds for learner in self.learners) + sync.fetch_seconds
         slowest_upload = max((learner.upload_seconds for learner in awaited), default=0.0)
         answer = step + UPLOAD_MARGIN * slowest_upload  # until every awaited learner has answered
+        # It also waits out a learner's pause, unless such waits have often been in vain.
         is_waiting_worth_it = sync.carry and self.timeout_points <= TIMEOUT_POINTS_TOLERATED
         steps_fit_pause = all(learner.step_seconds <= self._pause_seconds for learner in awaited)
         if is_waiting_worth_it and steps_fit_pause:
@@ -238,7 +260,11 @@ class RoundsSimulation:
                 self._schedule(end, OFFER, index, number)
 
     def _receive_offer(self, now: float, index: int, number: int) -> None:
-        """Takes an upload. It counts toward its round if that is open, else joins the next."""
+        """Handles the end of learner `index`'s upload for round `number`.
+
+        If the round still collects, the delta counts towards its quorum, which starts the wait for
+        the deadline. Otherwise it joins the fragment's next merge. The next upload may then begin.
+        """
         learner = self.learners[index]
         round_ = self.rounds[number]
         if learner.finish_upload(now, round_.fragment) and not round_.closed:
@@ -255,7 +281,11 @@ class RoundsSimulation:
             self._schedule(self._syncer_up_at(now), CLOSE, number)
 
     def _close(self, now: float, number: int) -> None:
-        """Closes a round's window, notes who missed it, and starts the merge of the offers."""
+        """Ends a round's collection of deltas, and starts its merge.
+
+        Learners that it waited for in vain are marked as absent. Other rounds no longer wait for
+        them, and so may be able to close too.
+        """
         round_ = self.rounds[number]
         if round_.closed:
             return
@@ -270,6 +300,7 @@ class RoundsSimulation:
         weights = [learner.merge(number) for learner in self.learners]
         positive = [weight for weight in weights if weight > 0.0]
         self.contributors[len(positive)] += 1
+        # (Σw)² / Σw² is the number of equal weights that would average as well.
         self.weights += sum(positive) ** 2 / sum(weight * weight for weight in positive)
         self._schedule(self._merge_end(now, self.sync.merge_seconds), MERGED, number)
 

@@ -27,6 +27,11 @@ class RoundsLearner:
     def __init__(
         self, intervals: SteppingIntervals, scenario: Scenario, number: int, draws: Iterator[float]
     ) -> None:
+        """Creates a simulated learner, which steps during `intervals` and counts its tokens.
+
+        `up_seconds` and `down_seconds` are how long one fragment occupies its connection, which is
+        busy until `up_free_at` and `down_free_at`. `draws` are random numbers for its step times.
+        """
         sync = scenario.sync
         self.intervals = intervals
         self.sync = sync
@@ -37,7 +42,7 @@ class RoundsLearner:
         self.down_free_at = 0.0
         self.upload_seconds = self.up_seconds + sync.upload_seconds  # with queueing, averaged
         self.uploads = 0  # under way
-        self.is_absent = False  # a window has timed out, and no offer has come since
+        self.is_absent = False  # a round waited for it in vain, and it has sent nothing since
         self.skipped: dict[int, _Skips] = {}  # by fragment
         self.index = 0  # the current or next stepping interval
         self.step_fraction = 0.0  # less than 1 if a failure interrupts the step
@@ -45,9 +50,9 @@ class RoundsLearner:
         self.tokens = 0.0
         self.waited_seconds = 0.0
         self.fragments = [_FragmentTokens() for _ in range(sync.fragments)]
-        self.delivered: list[int] = []
+        self.delivered: list[int] = []  # rounds whose merge is downloaded, but not applied
         self.waiting_since: float | None = None  # set while blocked on a merge
-        self.last_adoption = 0.0
+        self.last_adoption = 0.0  # when it last applied a merge
         self.settled_tokens = dict.fromkeys(("merged", "overwritten", "left_out"), 0.0)
 
     def first_boundary(self) -> float:
@@ -70,7 +75,10 @@ class RoundsLearner:
         return self._begin_step(now)
 
     def deliver(self, number: int, now: float) -> bool:
-        """Receives the result of a round. Returns True if that unblocks the learner."""
+        """Receives the merged fragment of round `number`, to apply after the current step.
+
+        A learner that was blocked for lack of a merge applies it at once; then this returns True.
+        """
         self.delivered.append(number)
         if self.waiting_since is None:
             return False
@@ -86,10 +94,11 @@ class RoundsLearner:
         return self.intervals.begins[self.index] <= now < self.intervals.ends[self.index]
 
     def begin_uploads(self, now: float, collecting: Sequence[int]) -> Iterator[tuple[int, float]]:
-        """Starts the uploads that there is room for, and yields the round and the end of each.
+        """Starts the uploads that there is room for, and yields the round and end time of each.
 
-        Due are the `collecting` rounds, and fragments that were skipped too often. As in the real
-        learner's `due_deltas`, the most often skipped come first, then the oldest rounds.
+        Round n is for fragment n mod P. Uploads are due for the rounds that are `collecting`, and
+        for fragments that too many merges have lacked. As in the real learner's `due_deltas`, those
+        lacked most often come first, then the oldest rounds.
         """
         fragments = self.sync.fragments
         due_rounds = {
@@ -100,7 +109,7 @@ class RoundsLearner:
         for number in collecting:
             due_rounds[number % fragments] = number
         for number in sorted(due_rounds.values(), key=self._upload_order):
-            if self.uploads < UPLOADS_AT_ONCE and self._copy(now, number):
+            if self.uploads < UPLOADS_AT_ONCE and self._try_copy(now, number):
                 self.uploads += 1
                 self.skipped.pop(number % fragments, None)
                 self.up_free_at = max(now, self.up_free_at) + self.up_seconds
@@ -113,8 +122,12 @@ class RoundsLearner:
         skips = self.skipped.get(fragment)
         return skips.windows if skips else 0
 
-    def _copy(self, now: float, number: int) -> bool:
-        """Copies a fragment as of the last step boundary. Returns False if it cannot be offered."""
+    def _try_copy(self, now: float, number: int) -> bool:
+        """Takes the delta for round `number` as of the last step, ready to be uploaded.
+
+        Returns False if there is nothing new to send, or the fragment's last delta is still being
+        uploaded, or is merged and its result not yet applied.
+        """
         account = self.fragments[number % self.sync.fragments]
         tokens = self.tokens - account.adopted_tokens
         steps = self.steps - account.adopted_steps
@@ -122,7 +135,7 @@ class RoundsLearner:
         if is_busy or account.answered == number or steps <= 0.0:
             return False
         if account.offered and self.upload_seconds > self.step_seconds:
-            return False  # that offer joins the merge; a newer one would come too late
+            return False  # an earlier delta is waiting, and a newer one would come too late
         account.answered = number
         account.uploading = _Delta(
             base_tokens=account.adopted_tokens,
@@ -135,7 +148,10 @@ class RoundsLearner:
         return True
 
     def finish_upload(self, now: float, fragment: int) -> bool:
-        """Offers the uploaded copy in place of any older one. Returns False if that is merged."""
+        """Submits an uploaded delta in place of the fragment's waiting one.
+
+        Returns False if it is useless, because a merge meanwhile took part of the same work.
+        """
         account = self.fragments[fragment]
         delta = account.uploading
         account.uploading = None
@@ -146,13 +162,18 @@ class RoundsLearner:
         if delta.base_tokens < account.merged_tokens:
             return False
         if account.offered is not None and account.offered.base_tokens < delta.base_tokens:
-            self.settled_tokens["left_out"] += account.offered.tokens  # predates the last adoption
+            # The new delta starts from a later version, so it lacks the replaced one's work.
+            self.settled_tokens["left_out"] += account.offered.tokens
         account.offered = delta
         account.copied_tokens = delta.total_tokens
         return True
 
     def merge(self, number: int) -> float:
-        """Consumes the pending offer and returns its weight, or 0 if there is none."""
+        """Gives the learner's waiting delta to the merge of round `number`; returns its weight.
+
+        The weight is the tokens of at most `inner_steps` steps, as in the real `token_weight`.
+        Without a delta it is 0, and the miss is counted unless an upload is under way.
+        """
         fragment = number % self.sync.fragments
         account = self.fragments[fragment]
         if account.offered is None:
@@ -165,7 +186,7 @@ class RoundsLearner:
         account.merged = delta
         account.merged_round = number
         account.merged_tokens = delta.total_tokens
-        return delta.tokens * min(1.0, self.sync.inner_steps / delta.steps)  # as `token_weight`
+        return delta.tokens * min(1.0, self.sync.inner_steps / delta.steps)
 
     def tokens_by_outcome(self) -> dict[str, float]:
         """Totals over all fragments. They sum to the trained tokens times P."""
@@ -176,7 +197,12 @@ class RoundsLearner:
         }
 
     def _adopt(self, now: float) -> None:
-        """Applies the delivered merges. Work that they lack is carried over, or else it is lost."""
+        """Applies the downloaded merges, and accounts for the learner's work that they lack.
+
+        With `carry`, that work stays for the next delta. Otherwise the merged version overwrites
+        it. It then counts as "overwritten" if it followed a delta that the learner sent, and as
+        "left_out" if the learner sent none since it last applied a merge.
+        """
         for number in self.delivered:
             self.last_adoption = now
             account = self.fragments[number % self.sync.fragments]
@@ -189,18 +215,21 @@ class RoundsLearner:
                     account.adopted_steps = merged.total_steps
                 continue
             uploading_tokens = account.uploading.total_tokens if account.uploading else 0.0
-            covered = max(account.copied_tokens, uploading_tokens)
-            since = max(account.adopted_tokens, covered)
-            kind = "overwritten" if covered > account.adopted_tokens else "left_out"
-            self.settled_tokens[kind] += self.tokens - since
+            sent_up_to = max(account.copied_tokens, uploading_tokens)
+            lost_from = max(account.adopted_tokens, sent_up_to)
+            kind = "overwritten" if sent_up_to > account.adopted_tokens else "left_out"
+            self.settled_tokens[kind] += self.tokens - lost_from
             account.adopted_tokens = self.tokens
             account.adopted_steps = self.steps
         self.delivered.clear()
 
     def _begin_step(self, now: float) -> float | None:
-        """Starts a step now or in the next interval, and returns its end."""
+        """Starts a step as soon as the learner is up, and returns its end; None if it never is.
+
+        A failure, which ends an interval of stepping, cuts the step short.
+        """
         ends = self.intervals.ends
-        while self.index < len(ends) and ends[self.index] - now <= 1e-9:
+        while self.index < len(ends) and ends[self.index] - now <= 1e-9:  # over, up to rounding
             self.index += 1
         if self.index >= len(ends):
             return None
@@ -214,7 +243,7 @@ class RoundsLearner:
         return end
 
     def _stepping_between(self, begin: float, end: float) -> float:
-        """Seconds in which the learner could have trained, weighted by its active slices."""
+        """The seconds in this span in which the learner was up, times its fraction of chips."""
         total = 0.0
         index = self.index
         intervals = self.intervals

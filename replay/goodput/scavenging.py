@@ -34,10 +34,10 @@ class ScavengingOutcome:
 
 
 def extra_by_work(base: float, extra: float, period_seconds: float) -> Availability:
-    """Extra capacity during half of the work: the paper's day and night (section 5.3).
+    """A cycle of day and night in which `extra` learners help the `base` with half the work.
 
-    Without extra the base does half the work of a period in half of `period_seconds`; with it the
-    other half takes B/(B + extra) of that.
+    This is the paper's section 5.3. The base alone would do a cycle's work in `period_seconds`. It
+    does half of it alone, and the other half takes base / (base + extra) as long.
     """
     half = period_seconds / 2.0
     return Availability(((half, 0.0), (half * base / (base + extra), extra)))
@@ -51,10 +51,11 @@ def extra_by_clock(extra: float, period_seconds: float, share: float) -> Availab
 def simulate_decoupled(
     base: float, availability: Availability, budget_seconds: float, join_seconds: float
 ) -> ScavengingOutcome:
-    """Time to do the work that takes the base cluster `budget_seconds`.
+    """Simulates how long a fixed amount of work takes with preemptible extra learners.
 
-    A new learner fetches state and starts training after `join_seconds`, without stopping the
-    others. The newest learners are preempted first.
+    The `base` learners alone would take `budget_seconds`. A new learner starts training after
+    `join_seconds`, without stopping the others. The newest are preempted first. Work and the time
+    lost to `joining` are in learner-seconds.
     """
     budget = base * budget_seconds
     now = 0.0
@@ -91,9 +92,11 @@ def simulate_data_parallel(
     resize_seconds: float,
     extended_step: float = 1.0,
 ) -> ScavengingOutcome:
-    """Like `simulate_decoupled`, for a job that stops for `resize_seconds` at every resize.
+    """Simulates how long a data-parallel job takes with preemptible extra learners.
 
-    With extra learners, the wider all-reduce makes each step `extended_step` times as long.
+    The `base` learners alone would take `budget_seconds`. The job stops for `resize_seconds`
+    whenever their number changes. With extra learners, the wider all-reduce makes each step
+    `extended_step` times as long. The availability repeats until the work is done.
     """
     budget = base * budget_seconds
     now = 0.0

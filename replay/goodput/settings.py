@@ -165,7 +165,10 @@ class Scenario(ConfigTable):
         return self.line.parameters > 0 and learner >= self.cluster.learners - slow
 
     def line_seconds(self, learner: int) -> tuple[float, float]:
-        """How long one fragment occupies a learner's connection, up and down."""
+        """The seconds that one fragment occupies a learner's connection: to upload, to download.
+
+        Both are 0 if its bandwidth (`line`) is not limited.
+        """
         if not self.has_line(learner):
             return 0.0, 0.0
         line = self.line
@@ -200,6 +203,7 @@ def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]
     for table, values in overrides.items():
         tables.setdefault(table, {}).update(values)
     if tables.get("line"):
+        # Transfer times then follow from the connection's bandwidth, and these add only latency.
         requests = dict.fromkeys(("upload_seconds", "fetch_seconds"), REQUEST_SECONDS)
         tables["sync"] = requests | tables.get("sync", {})
     try:

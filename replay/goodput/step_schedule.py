@@ -72,9 +72,10 @@ def uninterrupted() -> StepSchedule:
 
 
 def with_failures(history: LearnerHistory) -> StepSchedule:
-    """The schedule of a failing learner.
+    """Splits a learner's simulated failures into the lifetimes of its processes.
 
-    A reconfiguration pauses an incarnation. An outage kills it, and a new one follows.
+    A gap between two intervals of stepping only pauses the process, unless an outage (all chips
+    down, or a restart) began in it. Then the process is killed, and a new one starts after it.
     """
     begins = history.intervals.begins
     ends = history.intervals.ends
@@ -84,14 +85,18 @@ def with_failures(history: LearnerHistory) -> StepSchedule:
         gap_begin = ends[index - 1]
         gap_end = begins[index]
         outage = bisect_left(history.outages, gap_begin - PAUSE_SECONDS_MIN)
-        if outage < len(history.outages) and history.outages[outage] < gap_end:
+        has_outage = outage < len(history.outages) and history.outages[outage] < gap_end
+        if has_outage:
             lifetimes.append(Lifetime(started_at, gap_begin, "killed"))
             started_at = gap_end
     return StepSchedule(history.intervals, [*lifetimes, Lifetime(started_at, math.inf, "never")])
 
 
 def from_availability(availability: Availability, until_seconds: float) -> list[StepSchedule]:
-    """One schedule per extra learner. Each available span is one incarnation."""
+    """The times at which each preemptible extra learner trains, up to `until_seconds`.
+
+    Each span in which it is available is the lifetime of one process.
+    """
     schedules = []
     for slot in range(availability.learners_max):
         intervals = SteppingIntervals([], [], [])

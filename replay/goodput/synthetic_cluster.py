@@ -111,10 +111,11 @@ def cluster_of(
     failing: bool = True,
     availability: Availability | None = None,
 ) -> SyntheticCluster:
-    """The cluster of a goodput scenario; `availability` is in seconds of the scaled run.
+    """Turns a goodput scenario into the cluster on which a small run's tape is generated.
 
-    Raises ConfigInvalid for settings that a synthetic tape cannot represent: lost failing steps,
-    syncer failures and learners that wait for merges.
+    One step of the small run stands for `big_steps` steps of the scenario, so all its times are
+    multiplied by that. `availability` says when extra learners are there, in these seconds. Raises
+    ConfigInvalid for settings that a tape cannot represent.
     """
     _check_scenario(scenario)
     assert big_steps > 0.0
@@ -134,7 +135,11 @@ def cluster_of(
 
 
 def lines_of(scenario: Scenario, parameters: int, big_steps: float) -> tuple[SyntheticLine, ...]:
-    """The scenario's links for a model of this size, at the same bits per parameter and step."""
+    """The learners' limited connections, in bytes per second, scaled to a smaller model.
+
+    That model has `parameters`, and one of its steps stands for `big_steps` of the scenario's. A
+    transfer then takes as many steps as in the scenario.
+    """
     line = scenario.line
     scale = MBIT_BYTES * parameters / (max(1.0, line.parameters) * big_steps)
     slow = filter(scenario.has_line, range(scenario.cluster.learners))
@@ -190,7 +195,7 @@ def _check_scenario(scenario: Scenario) -> None:
 
 
 def check_same_rounds(run: RunConfig, scenario: Scenario) -> None:
-    """Raises ConfigInvalid if an explicit setting contradicts the run's config."""
+    """Raises ConfigInvalid if the user gave the scenario a value that the run has otherwise."""
     of_run = {
         "sync.quorum": run.quorum,
         "sync.gamma": run.window.gamma,
@@ -223,7 +228,7 @@ class PlaceholderManifests:
         return blake3(f"synthetic {self._run.name} {self._seed} {label}".encode()).digest()
 
     def delta(self, state: LearnerState, fragment: int, learner_step: int) -> Manifest:
-        """A delta's manifest, with a realistic size."""
+        """A made-up digest and a realistic size for a delta that is never really stored."""
         learner = state.learner
         incarnation = state.incarnation
         codec = state.settings.codecs.delta
@@ -240,7 +245,11 @@ class PlaceholderManifests:
         )
 
     def merged(self, round_: Round, codec: str) -> StoredMerge:
-        """The merge of all offers of a round, with a patch and its residual if the run has them."""
+        """Makes up the result of merging all of a round's deltas, with realistic blob sizes.
+
+        With a lossy `codec`, there are also the quantized difference to the last version (patch)
+        and its quantization error (residual).
+        """
 
         def manifest(kind: str, codec: str) -> Manifest:
             layout = self._opening.layout
@@ -251,7 +260,7 @@ class PlaceholderManifests:
 
         return StoredMerge(
             round_.offers,
-            (),
+            left_out=(),
             parameters=manifest("parameters", LOSSLESS),
             momentum=manifest("momentum", LOSSLESS),
             report=manifest("report", "msgpack"),

@@ -66,13 +66,17 @@ class SyntheticLearner:
         context: SyntheticContext,
         plan: LearnerPlan,
         state: LearnerState,
-        number: int,
+        start_number: int,
         send: Callable[[LearnerMessage], None],
     ) -> None:
+        """Creates one process of a simulated learner, which drives the real state machine.
+
+        `start_number` counts the learner's processes from 1. `send` passes a message to the syncer.
+        """
         self.state = state
         self._context = context
         self._plan = plan
-        self._number = number
+        self._start_number = start_number
         self._send = send
         self._schedule = plan.schedule
         self._scheduler = context.scheduler
@@ -93,7 +97,10 @@ class SyntheticLearner:
         )
 
     def receive(self, envelope: Envelope) -> None:
-        """Folds one tape record and reacts to it."""
+        """Feeds a tape record to the learner's state machine, and starts the work that follows.
+
+        Its `incarnation` is set once its own join is on the tape; then training begins.
+        """
         had_joined = self.state.incarnation
         if isinstance(envelope.event, RoundOpened):
             self._round_seen_at = self._scheduler.now
@@ -101,7 +108,7 @@ class SyntheticLearner:
         if self.state.incarnation and not had_joined:
             self._stepped_at = self._scheduler.now
             # Learners begin at a random point of a step, so that they are not in lockstep.
-            step_fraction = next(self._plan.draws) if self._number == 1 else 1.0
+            step_fraction = next(self._plan.draws) if self._start_number == 1 else 1.0
             self._step(step_fraction * self._plan.step_seconds)
         is_too_late_to_join = self.state.closed is not None and not self.state.incarnation
         if self.state.left or is_too_late_to_join:
@@ -122,11 +129,17 @@ class SyntheticLearner:
         self.is_dead = True
 
     def _join(self, versions: tuple[int, ...]) -> None:
-        """Loads the fetched versions and an optimizer state, and sends the join message."""
+        """Simulates the downloads of a starting learner, and sends its join message.
+
+        It loads the whole model in float32, and the optimizer state (`moments`) of a checkpoint if
+        there is one. Only its own checkpoint also restores its unsent quantization errors.
+        """
         if self.state.closed is not None:
             self.kill()
             return
-        nonce = self._context.manifests.digest(f"{self.state.learner} life {self._number}")[:16]
+        nonce = self._context.manifests.digest(f"{self.state.learner} life {self._start_number}")[
+            :16
+        ]
         self._apply_local(ModelLoaded(versions, nonce))
         self._on_disk = list(versions)
         layout = self._context.opening.layout
@@ -150,15 +163,21 @@ class SyntheticLearner:
             self._call_later(end - started_at, lambda: self._finish_step(started_at))
 
     def _finish_step(self, started_at: float) -> None:
-        """Runs the step-boundary commands and starts the next step."""
+        """Ends a simulated step, does what the state machine asks for, and starts the next.
+
+        The batch shrinks with the fraction of the learner's chips that were up during the step.
+        """
         if not self.state.is_active:
             return
         now = self._scheduler.now
         run = self._context.config
         share = self._plan.batch_share * self._schedule.share_between(started_at, now)
         tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
-        lr_fraction = float(self._context.cluster.has_constant_rate)
-        self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at, lr_fraction))
+        # The learning rate over its peak. At 1 the learner asks for a cooldown at the run's end.
+        lr_fraction = 1.0 if self._context.cluster.has_constant_rate else 0.0
+        loss = 0.0
+        cursor = b""
+        self._apply_local(StepTrained(tokens, loss, cursor, now - self._stepped_at, lr_fraction))
         self._stepped_at = now
         for command in boundary_commands(self.state, self._next_rounds()):
             match command:
@@ -190,18 +209,19 @@ class SyntheticLearner:
         run = self._context.config
         mean_seconds = state.step_seconds or 0.0
         pace_seconds = state.pace_seconds
-        if not state.round:
+        if not state.round:  # no round has announced the pace yet
             pace_seconds = mean_seconds * pace_steps(run.inner_steps, run.fragments)
         since_seconds = self._scheduler.now - self._round_seen_at
         return rounds_ahead(state.round, pace_seconds, since_seconds, mean_seconds, run.fragments)
 
     def _checkpoint(self, command: StoreCheckpoint) -> None:
-        """Captures a checkpoint: at once on a disk, or after an upload in the store."""
+        """Simulates saving a checkpoint: at once to a disk, or else by an upload to the store."""
         state = self.state
         manifest = self._context.manifests.checkpoint(
             state.learner, state.incarnation, command.learner_step
         )
         self._apply_local(CheckpointCaptured(command.learner_step))
+        # It includes the quantization errors of merged deltas that are yet to be sent.
         residuals = tuple(residual.position for residual in to_store(state))
         record = CheckpointRecord(
             state.learner, command.learner_step, state.step, manifest, residuals
@@ -236,19 +256,20 @@ class SyntheticLearner:
             self._send(message)
 
     def _is_paused(self) -> bool:
-        """Whether the learner is reconfiguring. If so, schedules background work for afterwards."""
+        """Whether the learner is paused to drop or add chips; if so, defers its background work."""
         if self._context.cluster.answers_while_paused or self.state.leaving is not None:
             return False
         resumes = self._schedule.resumes_at(self._scheduler.now)
         if resumes <= self._scheduler.now:
             return False
-        if self._resume_check_at < resumes < math.inf:
+        is_arranged = resumes <= self._resume_check_at
+        if not is_arranged and resumes < math.inf:
             self._resume_check_at = resumes
             self._call_later(resumes - self._scheduler.now, self._work_in_background)
         return True
 
     def _offer(self, command: SubmitDelta) -> None:
-        """Starts a delta's upload, which ends after its time on the connection."""
+        """Simulates a delta's upload, which takes its time on the connection plus a latency."""
         number = command.round
         copy = command.copy
         self._apply_local(DeltaUploadStarted(number, copy))
@@ -258,21 +279,29 @@ class SyntheticLearner:
         self._apply_later(seconds, DeltaUploaded(number, copy, manifest, seconds, line_seconds))
 
     def _fetch(self, command: FetchVersion) -> None:
-        """Starts a download: of the patches since the version on disk if possible, else whole."""
+        """Simulates the download of a fragment's new version.
+
+        A patch is the small difference between two versions. If the newest patches reach back to
+        the version on the learner's disk, only those are downloaded; otherwise the whole version
+        is.
+        """
         self._apply_local(FetchStarted(command.fragment, command.version))
         self._fetched_progress[command.fragment] = command.progress
         behind = command.version - self._on_disk[command.fragment]
         self._on_disk[command.fragment] = command.version
         patch_bytes = 0
         version_bytes = command.manifest.bytes
-        kept = len(command.patches)
-        if behind <= kept and self._context.config.codecs.fragment != LOSSLESS:
-            patch_bytes = sum(patch.manifest.bytes for patch in command.patches[kept - behind :])
+        checkpoint_bytes = 0
+        known_patches = len(command.patches)
+        if behind <= known_patches and self._context.config.codecs.fragment != LOSSLESS:
+            patch_bytes = sum(
+                patch.manifest.bytes for patch in command.patches[known_patches - behind :]
+            )
             version_bytes = 0
         seconds, line_seconds = self._down.transfer(
             self._scheduler.now, patch_bytes + version_bytes
         )
-        self._apply_local(Downloaded(patch_bytes, version_bytes, 0, line_seconds))
+        self._apply_local(Downloaded(patch_bytes, version_bytes, checkpoint_bytes, line_seconds))
         seconds += self._jittered(self._context.cluster.fetch_seconds)
         self._apply_later(seconds, FetchCompleted(command.fragment, command.version, seconds))
 
@@ -320,6 +349,7 @@ class LearnerSlot:
     def __init__(
         self, context: SyntheticContext, plan: LearnerPlan, syncer: SyntheticSyncer
     ) -> None:
+        """Creates the supervisor of one simulated learner, which starts each of its processes."""
         self._context = context
         self._plan = plan
         self._syncer = syncer
@@ -338,7 +368,10 @@ class LearnerSlot:
             self._process.receive(envelope)
 
     def _start(self, lifetime: Lifetime) -> None:
-        """Starts an incarnation, and schedules its end and the records of its pauses."""
+        """Starts a process of the learner, and schedules its kill or preemption.
+
+        Its pauses are recorded on the tape as faults, so that a real run can repeat them.
+        """
         state = self._catch_up()
         if state.closed is not None:
             return

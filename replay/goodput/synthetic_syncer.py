@@ -52,12 +52,16 @@ class SyntheticSyncer:
     def __init__(
         self, context: SyntheticContext, opened: RunOpened, publish: Callable[[Envelope], None]
     ) -> None:
+        """Begins a tape with the run's creation and this syncer's takeover as its only leader.
+
+        `publish` passes each later record on to the learners.
+        """
         self._context = context
         self._publish = publish
-        self._folded_at: dict[int, float] = {}
+        self._folded_at: dict[int, float] = {}  # the simulated time of each record, by position
         self._merges_started: set[str] = set()
-        self._alarms: set[float] = set()
-        self._sequences: dict[str, int] = {}
+        self._alarms: set[float] = set()  # the times for which a timer is set
+        self._sequences: dict[str, int] = {}  # the last message number of each inbox
         first = make_envelope(
             1, genesis_digest(opened.run), 0, "opener", None, BEGIN_SECONDS, opened
         )
@@ -98,7 +102,7 @@ class SyntheticSyncer:
     def write(self, draft: EventDraft) -> None:
         """Appends the draft's events to the tape, then runs the commands that are due."""
         now = self._context.scheduler.now
-        batch = compose_batch(self.state, [draft], TapeWriter(NAME, 1), BEGIN_SECONDS + now)
+        batch = compose_batch(self.state, [draft], TapeWriter(NAME, fence=1), BEGIN_SECONDS + now)
         for envelope in batch:
             self.state = fold(self.state, envelope)
             self._folded_at[envelope.position] = now
@@ -108,7 +112,11 @@ class SyntheticSyncer:
             self._run_commands()
 
     def _run_commands(self) -> None:
-        """Runs the first due command, which re-enters through `write`. Others set a timer."""
+        """Carries out what the syncer's state machine asks for, up to the first new record.
+
+        Writing a record calls this again with the new state. A command that is not due yet sets a
+        timer, and a merge only starts.
+        """
         for command in pending_commands(self.state):
             match command:
                 case MergeFragment():
@@ -144,7 +152,10 @@ class SyntheticSyncer:
         self._run_commands()
 
     def _waited(self, command: TimedCommand) -> MeasuredWaits:
-        """The waits that a closing window records: for the quorum, and in all."""
+        """For a round that stops collecting deltas: its time until the quorum, and in all.
+
+        Other commands record no waits.
+        """
         if not isinstance(command, CloseWindow):
             return MeasuredWaits()
         since = self._folded_at[command.since]

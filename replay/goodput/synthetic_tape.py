@@ -62,10 +62,12 @@ def write_tape(
     seed: int,
     availability: Availability | None,
 ) -> dict[str, object]:
-    """Writes the tape and returns the summary that `--json` prints.
+    """Simulates a small run on the scenario's cluster, and writes its tape into `folder`.
 
-    If `failures` is None, time is not scaled. With `availability`, no chips fail, as in the
-    scavenging model. Raises ConfigInvalid if the options, the run and the cluster are incompatible.
+    Returns the summary that `--json` prints. Time is scaled so that the run sees about `failures`
+    failures: one of its steps then stands for `big_steps` of the cluster's. With `availability`,
+    extra learners come and go instead, and no chips fail. Raises ConfigInvalid if the options, the
+    run and the cluster are incompatible.
     """
     run = _run_of(config, scenario)
     check_same_rounds(run, scenario)
@@ -124,7 +126,11 @@ def summary_lines(learners: int, summary: dict[str, object]) -> Iterator[str]:
 def _scaled_cluster(
     scenario: Scenario, big_steps: float, steps: float, availability: Availability | None
 ) -> SyntheticCluster:
-    """The scenario's cluster, with its failures or its availability scaled to this run."""
+    """The scenario's cluster, with its times scaled to a short run of `steps` steps.
+
+    Either one step stands for `big_steps` of a failing cluster, or the `availability` of extra
+    learners is compressed from the scenario's days to the length of this run.
+    """
     if availability is None:
         return cluster_of(scenario, big_steps)
     base_seconds = steps * scenario.costs.step_seconds
@@ -207,6 +213,7 @@ def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) ->
     """
     check_run_fits(opening.run, cluster)
     steps = inner_steps_of(opening.run, cluster.learners)
+    # Failures are drawn up to a time limit. If the run takes longer, it is played again.
     seconds = (1.5 * steps + SPARE_STEPS) * max(cluster.step_seconds)
     for _ in range(ATTEMPTS_MAX):
         plans = _learner_plans(cluster, opening.run.regions, seed, seconds)
@@ -225,7 +232,10 @@ def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) ->
 def _learner_plans(
     cluster: SyntheticCluster, regions: Sequence[str], seed: int, until_seconds: float
 ) -> Iterator[LearnerPlan]:
-    """The plans of the base learners, then of the extra ones, spread over the regions in turn."""
+    """Yields each simulated learner's name, region, speed, uptime and connection.
+
+    The permanent learners come first, then the preemptible extra ones.
+    """
     region = cycle(regions)
     for number, step_seconds in enumerate(cluster.step_seconds):
         schedule = _schedule(cluster, seed, number, until_seconds)
@@ -245,7 +255,7 @@ def _learner_plans(
 def _schedule(
     cluster: SyntheticCluster, seed: int, number: int, until_seconds: float
 ) -> StepSchedule:
-    """Uses the same failures as `replay goodput` does for this learner and seed."""
+    """When a learner steps and restarts, with the failures that `replay goodput` draws for it."""
     if cluster.failures is None:
         return uninterrupted()
     stream = draws.uniforms(seed, draws.LEARNER, number)
