@@ -59,19 +59,21 @@ async def make_bundle(
     wanted: Sequence[int] = (),
     report_progress: ReportProgress = ignore_progress,
 ) -> Bundle:
-    """Packs a report's data: both ends of the tape, the `wanted` positions, and what else fits.
+    """Packs the data of a single-file report, whose slider stops at only some positions.
 
-    The number of merges and marks is lowered until the report fits into REPORT_BYTES_MAX, but not
-    below STOPS_MIN.
+    It has a view of the run (a moment) at both ends of the tape and at the `wanted` positions.
+    Evenly spread slow merges and notable events (marks) are added: as many as fit into
+    REPORT_BYTES_MAX, but at least STOPS_MIN of each.
     """
     history = run.history
     now = await run.now()
+    # A first limit: each of 2 * count moments has a row per learner.
     count = LEARNER_ROWS_MAX // (2 * len(history.view.state.learners) + 1)
     count = max(STOPS_MIN, min(STOPS_MAX, count))
     fixed = [*wanted, 1, history.position]
     merges = _spread([column.slowest for column in history.index.columns.complete], count)
     marks = _spread([mark.position for mark in history.index.lanes.marks.values()], count)
-    moments, rounds, note = await _read_stops(run, [*fixed, *merges, *marks], report_progress)
+    moments, rounds, note = await _read_moments(run, [*fixed, *merges, *marks], report_progress)
     moments[history.position] = now
     timeline = history.timeline() | {"comparison": comparison}
     data = {"timeline": timeline, "arguments": arguments, "notice": run.feed.notice}
@@ -88,10 +90,14 @@ async def make_bundle(
         count = max(STOPS_MIN, 3 * count // 4)
 
 
-async def _read_stops(
+async def _read_moments(
     run: IndexedRun, positions: Sequence[int], report_progress: ReportProgress
 ) -> tuple[dict[int, Plain], dict[int, Plain], str]:
-    """Moments by position, their newest rounds by merge, and the first failure of the store."""
+    """Reads what the dashboard shows at these positions, and the last merge before each.
+
+    Returns those by position and by merge number, and the first failure of the store, or "". The
+    norms of deltas come from the store, which is no longer asked after a few failures.
+    """
     moments: dict[int, Plain] = {}
     rounds: dict[int, Plain] = {}
     failures: list[str] = []

@@ -77,7 +77,11 @@ class MergeColumn:
         return self.loss_sum / self.loss_count if self.loss_count else None
 
     def extend(self, later: MergeColumn) -> MergeColumn:
-        """Adds the merges of the next column to this one, and returns it."""
+        """Combines the next column of the charts with this one, and returns this one.
+
+        It keeps the later column's progress, and the worst of both: the slowest round, each
+        learner's highest loss, and the fewest contributions to a fragment.
+        """
         self.position = later.position
         self.step = later.step
         self.gauges = later.gauges
@@ -113,9 +117,10 @@ class MergeColumns:
     def add(
         self, record: RoundRecord, view: RunView, learners: Container[str], seconds: float
     ) -> None:
-        """Adds a merged round, and halves the columns when there are too many.
+        """Adds a merge to the dashboard's charts, in which a column has `merges_each` merges.
 
-        It takes the view after the merge, the learners that are drawn, and the training time.
+        When there are too many columns, each two become one. `view` is the run after the merge,
+        `learners` are those that are drawn, and `seconds` is the training time so far.
         """
         column = _column_of(record, fragments_per_row(len(view.state.fragments)), learners)
         column.trained = seconds, view.state.tokens
@@ -142,7 +147,7 @@ class MergeColumns:
             self.merges_each *= 2
 
     def token_rates(self) -> list[float | None]:
-        """Tokens a second at each column."""
+        """The tokens per second at each column of the charts, over about RATE_COLUMNS merges."""
         back = max(1, RATE_COLUMNS // self.merges_each)
         rates: list[float | None] = []
         for index, column in enumerate(self.complete):
@@ -163,7 +168,12 @@ class EvaluationCurve:
     stride: int = 1
 
     def add(self, position: int, event: EvaluationReported | MetricReported) -> None:
-        """Adds a result. Of several reports of one merge the last counts, unless it is late."""
+        """Adds an evaluation's result to the curve, which stays within COLUMNS_MAX points.
+
+        The curve has every `stride`-th result and the newest; when it is full, the stride doubles.
+        A second result for the newest merge replaces the first, and one for an older merge is
+        ignored.
+        """
         self.name = sanitize(event.name)
         if isinstance(event, EvaluationReported):
             value = event.loss
@@ -178,7 +188,8 @@ class EvaluationCurve:
                 self.points[-1] = point
             if event.step <= newest_step:
                 return
-        if (self.count - 1) % self.stride:  # the last point was there only as the newest
+        is_last_on_stride = (self.count - 1) % self.stride == 0
+        if not is_last_on_stride:  # it was kept only as the newest
             self.points.pop()
         if len(self.points) == COLUMNS_MAX:
             self.points = self.points[::2]
@@ -191,21 +202,22 @@ class EvaluationCurve:
 
 
 def _learning_rate(state: RunState) -> float | None:
-    """The current learning rate of the built-in trainer, or of the script that is furthest.
+    """The run's current inner learning rate for the chart; None if it is not known.
 
-    None for any other loop, which does not report it.
+    The built-in trainer's follows from its schedule. For a script, it is what the furthest learner
+    has reported (`work`), scaled by how much an operator has changed the run's rate.
     """
     run = state.config
     has_built_in_model = run.model.source or state.opening.model_name == BUILT_IN_MODEL
     if has_built_in_model and not run.is_scripted:
         return learning_rate(run, state.step, state.tokens)
     works = [learner.work for learner in state.learners.values() if learner.work]
-    # A learner's first steps have no rate, since its scheduler is not placed yet.
-    placed = [work for work in works if work.rate or work.section]
-    work = max(placed, key=lambda work: (work.step, work.section), default=None)
+    # In its first steps a learner reports neither a rate nor its `section`, a fortieth of the run.
+    with_rate = [work for work in works if work.rate or work.section]
+    work = max(with_rate, key=lambda work: (work.step, work.section), default=None)
     if work is None or not run.training.script_lr:
         return None
-    # Before rules 7, the tape has only the range of rates in each fortieth of the run.
+    # Older runs have no `global_step`, and only the range of the rates in the current section.
     rate = work.rate if work.global_step else (work.rate_min + work.rate_max) / 2
     return rate * run.training.lr / run.training.script_lr
 
@@ -215,7 +227,10 @@ def fragments_per_row(fragments: int) -> int:
 
 
 def _column_of(record: RoundRecord, per_row: int, learners: Container[str]) -> MergeColumn:
-    """The column of a single merged round. Only `learners` get entries of their own."""
+    """Summarizes one merge as a column of the dashboard's charts.
+
+    Only `learners` get entries of their own. A row of the chart stands for `per_row` fragments.
+    """
     assert record.merged is not None
     position = record.merged.position
     merge = record.merged.event

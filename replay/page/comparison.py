@@ -54,7 +54,10 @@ class RunCurves:
         return points[-1].dataset
 
     def after(self, step: int, loss: float = math.nan) -> Point:
-        """The run after a merge; interpolated within a column of several."""
+        """The run's training time and tokens after merge `step`, as a point with this loss.
+
+        Only the end of each column, a group of merges, is known, so merges within are interpolated.
+        """
         start = self.start
         columns = self.history.index.columns.every()
         if not columns:
@@ -81,7 +84,10 @@ class RunCurves:
         return [self.after(step, loss) for step, loss in sorted(losses.items())]
 
     def training(self) -> list[Point]:
-        """The mean of the learners' finite losses in each stretch of merges, at its middle."""
+        """The run's training loss as a curve, averaged over stretches of merges to smooth it.
+
+        A point has the time and tokens of its stretch's middle, and the number of its last merge.
+        """
         columns = self.history.index.columns.every()
         points = []
         count = min(TRAINING_POINTS_MAX, len(columns))
@@ -106,7 +112,7 @@ def curves_of(runs: Sequence[PlacedRun]) -> list[RunCurves]:
 
 
 def _unique_labels(runs: Sequence[PlacedRun]) -> list[str]:
-    """Labels runs by name, else by the part of their places that differs, else by number."""
+    """Labels runs by name, else by the part of their paths that differs, else by number."""
     names = [history.view.state.run for _, history in runs]
     if len(set(names)) == len(runs):
         return names
@@ -120,7 +126,11 @@ def _unique_labels(runs: Sequence[PlacedRun]) -> list[str]:
 
 
 def compare_runs(runs: Sequence[PlacedRun]) -> Plain:
-    """The `results` of the first run against each other one, and the `curves` behind them."""
+    """Compares how fast the first run reached the last loss of each other one.
+
+    Returns the `results` and the loss `curves` for the dashboard. Validation (held-out) losses are
+    used if both runs have them on the same data, and training losses otherwise.
+    """
     first, *others = curves_of(runs)
     results = []
     curves = {}
@@ -130,9 +140,9 @@ def compare_runs(runs: Sequence[PlacedRun]) -> Plain:
         kind = "held-out" if is_held_out else "training"
         ours = first.held_out() if is_held_out else first.training()
         theirs = other.held_out() if is_held_out else other.training()
-        result = _race(first, other, ours, theirs, kind)
-        if result["reached"] is False:  # the order of the arguments must not hide the answer
-            reverse = _race(other, first, theirs, ours, kind)
+        result = _time_to_loss(first, other, ours, theirs, kind)
+        if result["reached"] is False:  # then the other run may be the faster one
+            reverse = _time_to_loss(other, first, theirs, ours, kind)
             if reverse["reached"]:
                 result["notes"] += [reverse["text"], *reverse["notes"]]
         result["notes"] += _caveats(first, other, is_held_out)
@@ -148,13 +158,14 @@ def compare_runs(runs: Sequence[PlacedRun]) -> Plain:
     return {"results": results, "curves": [curves[key] for key in sorted(curves)]}
 
 
-def _race(
+def _time_to_loss(
     run: RunCurves, other: RunCurves, ours: list[Point], theirs: list[Point], kind: str
 ) -> Plain:
-    """How much sooner `run` reached the last loss of `other`: the figures, and a sentence.
+    """Compares how soon two runs reached the last loss of `other`: figures, and a sentence.
 
-    `ours` and `theirs` are their losses. Both are timed to their first loss at or below the target,
-    so a plateau flatters neither.
+    `ours` and `theirs` are their losses of this `kind`. Each is timed from their common start to
+    its first loss at or below the target, so that a plateau flatters neither. A score is recorded
+    as a negated loss, and `sign` turns it back for display.
     """
     result: Plain = {"other": other.label, "loss": kind, **dict.fromkeys(FIGURES), "notes": []}
     is_score = kind == "held-out" and run.is_score
@@ -192,8 +203,8 @@ def _race(
         return result | {"text": f"{text} {when}."}
     tokens = round(hit.tokens - start.tokens)
     other_tokens = round(their_hit.tokens - start.tokens)
-    result["notes"] += _gap(run, ours, hit, start, noun)
-    result["notes"] += _gap(other, theirs, their_hit, start, noun)
+    result["notes"] += _note_if_rarely_evaluated(run, ours, hit, start, noun)
+    result["notes"] += _note_if_rarely_evaluated(other, theirs, their_hit, start, noun)
     if ours[-1].loss > target:
         latest = sign * ours[-1].loss
         result["notes"].append(f"The {noun} of {run.label} has since {worse} to {latest:.4g}.")
@@ -212,8 +223,10 @@ def _first_reaching(points: list[Point], target: float) -> Point | None:
     return next((point for point in points if point.loss <= target), None)
 
 
-def _gap(run: RunCurves, points: list[Point], hit: Point, start: Point, noun: str) -> Iterator[str]:
-    """Yields a note if the run had no loss for a long time before it `hit` the target."""
+def _note_if_rarely_evaluated(
+    run: RunCurves, points: list[Point], hit: Point, start: Point, noun: str
+) -> Iterator[str]:
+    """Yields a note if a long gap between evaluations precedes `hit`, which reached a target."""
     before = max(point.seconds for point in (start, *points[: points.index(hit)]))
     if hit.seconds - before > SPARSE_SHARE * (hit.seconds - start.seconds):
         since = _duration(before - start.seconds)
@@ -226,7 +239,7 @@ def _gap(run: RunCurves, points: list[Point], hit: Point, start: Point, noun: st
 def _starting_point(run: RunCurves, other: RunCurves) -> Point | None:
     """The point from which two runs are timed: their common start, or where one forked.
 
-    None if one run has inherited training that the other's curve does not account for.
+    None if they did not start from the same model, because one is a fork of a third run.
     """
     if other.parent is run:
         return other.start

@@ -76,7 +76,7 @@ class RecordedFeed:
 
 @asynccontextmanager
 async def open_feed(source: TapeSource) -> AsyncIterator[Feed]:
-    """The feed of a live run, a tape file or an archive."""
+    """Opens a source of events that may keep coming: a live run, a tape file or an archive."""
     if source.url is not None:
         from replay.page.live_feed import open_live_feed  # loads the NATS client
 

@@ -22,7 +22,10 @@ def finished_status(place: str, store_endpoint: str | None = None) -> StatusRepo
 
 
 def _fold(source: TapeSource) -> FoldedTape:
-    """Folds the tape to its end, from the saved status if there is one, and saves the result."""
+    """Replays a recorded tape to its end, to get the run's final status.
+
+    It resumes from the status that an earlier call has cached beside the tape, and caches its own.
+    """
     with closing(source.open_reader()) as reader:
         first = next(reader.read(0), None)
         opened = opening_event(first, source)

@@ -57,7 +57,12 @@ class TimeAxis:
     cell_seconds: float = 0.01
 
     def add(self, position: int, time_seconds: float, pace_seconds: float | None) -> None:
-        """Places the next event. The pace is None before the first round, which is kept short."""
+        """Gives the next event its place on the dashboard's time axis.
+
+        The axis always advances, and shortens pauses that are long for the pace of the rounds (None
+        before the first). Only the first and last event of each cell of the axis are kept, as knots
+        to interpolate between. When there are too many cells, they double in width.
+        """
         axis_seconds = 0.0
         if self.knots:
             last = self.knots[-1]
@@ -105,7 +110,10 @@ class Keyframes:
     thinned: int = 0
 
     def add(self, view: RunView) -> None:
-        """Keeps a copy of the view, and sets the position at which the next is due."""
+        """Keeps a copy of the run's view, from which later positions can be replayed quickly.
+
+        If the copies take too much memory, every other one is dropped, and their spacing doubles.
+        """
         state = view.state
         payload = encode_view(view)
         self.frames.append(Keyframe(state.position, payload))
@@ -169,7 +177,7 @@ class RunHistory:
         return self.view.state.position
 
     def apply(self, envelope: Envelope) -> None:
-        """Folds the next event into the view and the index.
+        """Applies the next event to the run's current view, and to the index of what is drawn.
 
         Raises ChainBroken, Differs or RulesUnknown for an event that cannot follow.
         """
@@ -178,7 +186,9 @@ class RunHistory:
         before = self.view.state
         position = envelope.position
         event = envelope.event
-        if self.cursor < before.position:  # after loading, only the unmerged rounds lack it
+        if self.cursor < before.position:
+            # A history that was loaded has this event already, except in its unmerged rounds, which
+            # are not saved.
             self._rounds.apply(envelope)
             self.cursor += 1
             return
@@ -190,8 +200,8 @@ class RunHistory:
         index.axis.add(position, envelope.time_seconds, pace_seconds)
         index.clock.add(event, before, gap_seconds, view.activity.pace_seconds)
         index.lanes.apply(event, before, view.state)
-        index.kept.add(envelope)
-        if record := self._rounds.apply(envelope):
+        index.kept.add(envelope)  # which merges can still be restored
+        if record := self._rounds.apply(envelope):  # a round was merged
             index.rounds.append((record.first_position, position))
             index.columns.add(record, view, index.lanes.spans, index.clock.seconds)
         elif type(event) is EvaluationReported:
@@ -214,7 +224,12 @@ class RunHistory:
         return SavedHistory(self.index, encode_view(self.view), cursor)
 
     def timeline(self) -> Plain:
-        """All that is drawn. Its size does not grow with the tape."""
+        """Everything that the dashboard draws of the whole run, as JSON values of bounded size.
+
+        `knots` map tape positions to the time axis, `lanes` are the learners' rows, `marks` are
+        notable events, and `kept` the ranges of merges that can be restored. A column of the charts
+        stands for `merges_each` merges, and a row of `fragments` for `fragments_per_row`.
+        """
         index = self.index
         state = self.view.state
         columns = index.columns.complete
@@ -233,7 +248,7 @@ class RunHistory:
             "command": self.command,
             "first_tokens": state.opening.tokens,
             "training_seconds": round(index.clock.seconds, 1),
-            "data": "" if data == "stdlib" else sanitize(data),  # own loops ignore this default
+            "data": "" if data == "stdlib" else sanitize(data),  # a default, which scripts ignore
             "position": state.position,
             "step": state.step,
             "first_step": state.opening.step,
@@ -266,7 +281,10 @@ class RunHistory:
 
 
 def _plain_lane(name: str, spans: list[LaneSpan], columns: list[MergeColumn]) -> Plain:
-    """A lane's spans, and its learner's contributions and loss in each column."""
+    """One row of the dashboard's timeline as JSON values.
+
+    It has the spans in which a learner was present, and its merged deltas and loss in each column.
+    """
     return {
         "name": name,
         "spans": [asdict(span) for span in spans],

@@ -68,7 +68,11 @@ class IndexedRun:
         return plain_moment(view, await self.feed.status(view))
 
     async def moment(self, position: int) -> Plain:
-        """What the tape knew after this position. Raises NotReached."""
+        """What the dashboard shows of the run after a tape position. Raises NotReached.
+
+        The events are replayed from the nearest saved view (keyframe), or after a short move
+        forward from the view of the last call.
+        """
         history = self.history
         _check_reached("position", position, history.position)
         view = self._last_view
@@ -82,16 +86,21 @@ class IndexedRun:
         return plain_moment(view, recorded_status(view))
 
     def round_positions(self, merge: int) -> tuple[int, int]:
-        """Where this merge's round began, and where it was merged. Raises NotReached."""
+        """The tape positions at which this merge's round began and ended. Raises NotReached."""
         rounds = self.history.index.rounds
-        before = self.history.view.state.opening.step
-        if before and merge <= before:
-            raise NotReached(f"merge {merge} is not on this tape, which forks at merge {before}")
-        _check_reached("merge", merge, before + len(rounds))
-        return rounds[merge - before - 1]
+        inherited_merges = self.history.view.state.opening.step
+        if inherited_merges and merge <= inherited_merges:
+            raise NotReached(
+                f"merge {merge} is not on this tape, which forks at merge {inherited_merges}"
+            )
+        _check_reached("merge", merge, inherited_merges + len(rounds))
+        return rounds[merge - inherited_merges - 1]
 
     async def round(self, number: int, with_norms: bool = True) -> Plain:
-        """The round of the merge of this number. If the store fails, a note replaces its norms."""
+        """What the dashboard shows of the merge of this number: its timing and its deltas.
+
+        The deltas' norms are read from the store. If that fails, a note takes their place.
+        """
         first, last = self.round_positions(number)
         fold = RoundFold()
         async for batch in self._batches(first - 1, last):
@@ -122,12 +131,16 @@ class IndexedRun:
 async def open_indexed_run(
     source: TapeSource, index: IndexFile, known: RunHistory | None = None
 ) -> AsyncIterator[IndexedRun]:
-    """Opens a run with the `known` or the saved history if that fits the tape; saves on exit."""
+    """Opens a run for the dashboard, with the index of its history as far as that is known.
+
+    That is `known`, or the one saved in `index`, if it is of the beginning of this tape; otherwise
+    a new one. It is saved on exit.
+    """
     async with open_feed(source) as feed, AsyncExitStack() as stack:
         first = await feed.read(0, min(1, await feed.last()))
         opened = opening_event(first[0] if first else None, source)
         store = await asyncio.to_thread(source.open_store, opened)
-        stack.push_async_callback(asyncio.to_thread, store.close)  # S3's close fails in a loop
+        stack.push_async_callback(asyncio.to_thread, store.close)  # S3's fails in an event loop
         if known is None or not await _is_prefix(known, feed):
             opening = await asyncio.to_thread(read_opening, store, opened)
             known = index.load(opening)

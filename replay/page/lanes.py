@@ -72,7 +72,11 @@ class Lanes:
     mark_events: int = 1
 
     def apply(self, event: events.Event, before: RunState, state: RunState) -> None:
-        """Updates the spans and marks with an event, given the states before and after it."""
+        """Draws an event into the timeline's rows (lanes): one per learner, one for the syncers.
+
+        A span shows when a process was live or leading, and a mark shows a notable event. `before`
+        and `state` are the run before and after the event.
+        """
         if learner := str(getattr(event, "learner", "")):
             self._follow_learner(learner, state)
         if kind := _MARK_KINDS.get(type(event)):
@@ -84,7 +88,7 @@ class Lanes:
             if isinstance(event, events.SyncerTookOver):
                 self._end(SYNCERS, before.position)
                 self._begin(SYNCERS, event.syncer, state.position)
-                is_alarm = bool(before.leader)
+                is_alarm = bool(before.leader)  # it replaces another
             elif isinstance(event, events.LearnerJoined) and lane in before.learners:
                 is_alarm = before.learners[lane].status == "live"
                 if is_alarm:
@@ -94,10 +98,11 @@ class Lanes:
             for excluded in event.left_out:
                 if offer := before.offers.get(excluded.position):
                     text = f"{offer.learner}: excluded from round {event.round}: {excluded.reason}"
-                    self._mark(offer.learner, "refused", True, text, state.position)
+                    is_alarm = True
+                    self._mark(offer.learner, "refused", is_alarm, text, state.position)
 
     def _follow_learner(self, name: str, state: RunState) -> None:
-        """Begins or ends a span in a learner's lane, to match its status."""
+        """Begins or ends the bar that shows a learner as live in the timeline, by its status."""
         learner = state.learners.get(name)
         spans = self.spans.get(name)
         has_no_room = spans is None and len(self.spans) > LEARNER_LANES_MAX
@@ -105,7 +110,10 @@ class Lanes:
             return
         if learner.status != "live":
             self._end(name, state.position)
-        elif not spans or spans[-1].last or learner.incarnation == state.position:
+            return
+        has_open_span = spans and not spans[-1].last
+        has_just_joined = learner.incarnation == state.position
+        if has_just_joined or not has_open_span:
             self._begin(name, f"incarnation {learner.incarnation}", state.position)
 
     def _end(self, lane: str, position: int) -> None:
@@ -114,7 +122,7 @@ class Lanes:
             spans[-1].last = position
 
     def _begin(self, lane: str, label: str, position: int) -> None:
-        """Begins a span. In a full lane, the shortest two neighbours become one."""
+        """Begins a bar in a row of the timeline. In a full row, the shortest pair becomes one."""
         self._end(lane, position)
         spans = self.spans.setdefault(lane, [])
         if len(spans) == SPANS_MAX:
@@ -125,7 +133,11 @@ class Lanes:
         spans.append(LaneSpan(label, position))
 
     def _mark(self, lane: str, kind: str, is_alarm: bool, text: str, position: int) -> None:
-        """Adds a mark. With too many, the stretches within which marks are combined are doubled."""
+        """Adds a marker for a notable event to a row of the timeline.
+
+        Similar markers within `mark_events` positions are combined. If there are too many, that
+        distance doubles. A learner without a row has its markers in the syncers' row.
+        """
         lane = lane if lane in self.spans else SYNCERS
         self._keep(LaneMark(lane, kind, is_alarm, sanitize(text), position, position))
         while len(self.marks) > MARKS_MAX:

@@ -50,12 +50,16 @@ class LiveFeed:
         return records
 
     async def status(self, view: RunView) -> StatusReport:
-        """The status now. The first call waits for the probes, and for everybody's heartbeat."""
+        """The live run's status, from the tape's `view`, heartbeats, and probes of its servers.
+
+        The first call starts a task that repeats the probes, and waits long enough to hear
+        everybody.
+        """
         if self._probing is None:
             self._probes = await self._reader.probe()
             self._probing = asyncio.create_task(self._probe_again())
         elif self._probing.done():
-            self._probing.result()
+            self._probing.result()  # raises the error that ended the task
         monitor = self._reader.monitor
         await asyncio.sleep(listen_seconds(view.state.config.times) - monitor.listened_seconds())
         return status_report(view, monitor.recent(), time.time(), self._probes)

@@ -34,8 +34,10 @@ _LEARNER_KEYS = ("learner", "state", "incarnation", "tokens", "loss", "lag_versi
 
 
 def recorded_status(view: RunView) -> StatusReport:
-    """The status as the tape alone tells it. Heartbeats are not recorded, so the leader and every
-    learner that the tape has as live count as heard.
+    """The run's status at a past position, from the tape alone.
+
+    Heartbeats are not recorded, so they are made up for the leader and for each learner that the
+    tape has as live.
     """
     state = view.state
     heard = [
@@ -89,11 +91,12 @@ def plain_model(opening: Opening) -> Plain:
 
 
 def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note: str) -> Plain:
-    """A merged round. `note` says why `norms` is empty, if it is."""
+    """A merged round and its deltas as JSON values. `note` says why `norms` is empty, if so."""
     assert record.merged is not None
     merge = record.merged.event
     weights = record.weights()
     seconds = record.quorum_seconds, record.grace_seconds, merge.merge_seconds
+    # The deltas that were not merged come first.
     offers = sorted(record.offers, key=lambda offer: (offer.fate == "merged", offer.event.learner))
     return {
         "round": record.round,
@@ -111,7 +114,7 @@ def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note
 
 
 def _plain_offer(offer: OfferRecord, weight: float | None, norm: ContributionNorm | None) -> Plain:
-    """An offer's row in the table of a round."""
+    """A submitted delta's row in the table of a round. `doubted` marks a suspect one."""
     return {
         "learner": offer.event.learner,
         "fate": offer.fate,
@@ -146,7 +149,7 @@ def _plain_traffic(traffic: StatusReport) -> Plain:
 
 
 def _why(view: RunView, learner: StatusReport) -> str:
-    """Why a learner does not train."""
+    """The text beside a learner's state on the dashboard: why it does not train, or slowly."""
     match learner["state"]:
         case "left":
             return view.departures[learner["learner"]].reason

@@ -57,7 +57,11 @@ class RequestQueue:
         self._waiting = 0
 
     async def answer(self, compute: Callable[[int], Awaitable[Plain]], key: int) -> web.Response:
-        """Waits for its turn, and responds with `compute(key)` as JSON, or with 503 if too late."""
+        """Responds with `compute(key)` as JSON, one request at a time; with 503 if overloaded.
+
+        While others wait, it rests in proportion to its work, so that many browsers cannot take the
+        processor from the run.
+        """
         if self._waiting >= READERS_MAX:
             raise web.HTTPServiceUnavailable(text="too many requests are waiting; try again")
         self._waiting += 1
@@ -79,12 +83,13 @@ class PageRoutes:
     """A handler for each route, and the guard in front of them."""
 
     def __init__(self, watcher: RunWatcher, token: str | None) -> None:
+        """Creates the HTTP handlers for a watched run. With a `token`, requests must have it."""
         self._watcher = watcher
         self._token = token
         self._page = render_page()
-        self._moments = RequestQueue()
+        self._moments = RequestQueue()  # for the run at a tape position
         self._rounds = RequestQueue()
-        self._timeline_version = ""
+        self._timeline_version = ""  # of the cached response, which follows
         self._timeline_gzip = b""
 
     @web.middleware
@@ -127,11 +132,12 @@ class PageRoutes:
         return response
 
     async def timeline(self, _: web.Request) -> web.Response:
+        """Responds with the drawings of the whole run, cached until any compared run changes."""
         history = self._watcher.history or self._watcher.run.history
         version = self._watcher.version()
         if version != self._timeline_version:
             timeline = history.timeline() | {"comparison": self._watcher.comparison()}
-            self._timeline_gzip = gzip.compress(to_json(timeline).encode(), 1)
+            self._timeline_gzip = gzip.compress(to_json(timeline).encode(), compresslevel=1)
             self._timeline_version = version
         return web.json_response(body=self._timeline_gzip, headers={"Content-Encoding": "gzip"})
 

@@ -33,14 +33,19 @@ class RunWatcher:
     """
 
     def __init__(self, find: Callable[[], TapeSource], arguments: str, note: Notify) -> None:
+        """Prepares to follow a run for the dashboard's browsers.
+
+        `find` locates its tape anew, and `arguments` name it in the commands that the page
+        suggests.
+        """
         self.updates = Broadcast()
         self.history: RunHistory | None = None
-        self.compared: list[tuple[str, RunWatcher]] = [("", self)]
+        self.compared: list[tuple[str, RunWatcher]] = [("", self)]  # path and watcher of each run
         self._find = find
         self._arguments = arguments
         self._note = note
         self._run: IndexedRun | None = None
-        self._trouble = "the tape is being indexed"
+        self._trouble = "the tape is being indexed"  # why `_run` is None
 
     @property
     def run(self) -> IndexedRun:
@@ -61,7 +66,8 @@ class RunWatcher:
     async def follow(self, source: TapeSource | None, at: int | None = None) -> None:
         """Follows the run until cancelled, and finds its tape again whenever that fails or moves.
 
-        Once the tape was read up to position `at`, only a corrupt one raises.
+        At first, any failure is raised, also if the tape lacks the position `at`. Once the tape was
+        read, browsers are told that it is unreachable, and only a corrupt tape raises.
         """
         while True:
             try:
@@ -90,13 +96,13 @@ class RunWatcher:
             await self._index(run)
             index.save(run.history)
             if at is not None:
-                await run.moment(at)
+                await run.moment(at)  # raises if the tape has no such position
             self._run = run
             self.history = run.history
             try:
                 await self._publish_until_moved(source, run)
             except asyncio.CancelledError:
-                await self._leave_copy(run)
+                await self._send_offline_copy(run)
                 raise
             except (ChainBroken, TapeCorrupt) as error:
                 # A restore may have replaced the tape. If it is damaged, indexing it again raises.
@@ -106,6 +112,7 @@ class RunWatcher:
                 self._trouble = "the tape is being opened again"
 
     async def _index(self, run: IndexedRun) -> None:
+        """Reads the tape to its end, and shows the progress in the terminal and in browsers."""
         with progress("indexing") as report_progress:
 
             def report(done: int, total: int) -> None:
@@ -115,7 +122,11 @@ class RunWatcher:
             await run.catch_up(report)
 
     async def _publish_until_moved(self, source: TapeSource, run: IndexedRun) -> None:
-        """Publishes an update every second. Returns when a server that was away is back."""
+        """Sends the run's state to browsers every second, until a better source is available.
+
+        If an open run is read from a file because its server does not answer, `source.note` says
+        so. It then looks for the server now and then, and returns once that is back.
+        """
         view = run.history.view
         looked_seconds = time.monotonic()
         while True:
@@ -139,8 +150,8 @@ class RunWatcher:
         update = {"mode": mode, "notice": notice, "arguments": self._arguments, "moment": moment}
         self.updates.publish(update | {"version": self.version()})
 
-    async def _leave_copy(self, run: IndexedRun) -> None:
-        """Sends the data of a report, so that open pages outlive `demo` and `up`."""
+    async def _send_offline_copy(self, run: IndexedRun) -> None:
+        """Sends open pages a self-contained copy of the run, which works once the server stops."""
         if self.updates.readers:
             with suppress(Failure, TimeoutError):
                 async with asyncio.timeout(PAGE_STOP_SECONDS):
@@ -173,7 +184,10 @@ class Broadcast:
             self._changed = asyncio.Event()
 
     async def messages(self) -> AsyncIterator[bytes]:
-        """The newest message, then later ones up to the last."""
+        """Yields the newest update and then each later one, until the last has been sent.
+
+        A slow reader skips updates. When none comes for a while, it gets a keep-alive comment.
+        """
         sent = b""
         while not (self._is_last and sent is self._message):
             if sent is self._message:

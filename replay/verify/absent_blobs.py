@@ -19,7 +19,11 @@ class AbsentBlobs:
         self.keys: set[str] = set()
 
     def unless_absent(self, check: Callable[[], int]) -> int:
-        """Runs a check and returns the bytes read, or 0 if it lacks a blob and that is allowed."""
+        """Runs a check of a blob, and returns the bytes that it has read.
+
+        A minimal copy of a run may lack blobs that can be recomputed. If this store is such a copy
+        (`is_allowed`), a missing blob is only noted, and the result is 0.
+        """
         try:
             return check()
         except BlobGone as gone:

@@ -61,12 +61,14 @@ class CheckPool:
     """
 
     def __init__(self, threads: int) -> None:
+        """Creates the threads that run blob checks, and the queue of their results."""
         self.merges_checked = 0
         self.bytes_checked = 0
         self.queued_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
         self._pool = ThreadPoolExecutor(threads, "verify", initializer=check_this_thread)
         self._pending: deque[QueuedCheck] = deque()
-        self._newest: dict[int, Future[int]] = {}  # by fragment
+        self._newest: dict[int, Future[int]] = {}  # the last check of each fragment
+        # By position, the full checks of blobs that are left to the merge that will read them.
         self._deferred: dict[int, Callable[[], int]] = {}
 
     def close(self) -> None:
@@ -74,7 +76,10 @@ class CheckPool:
         self._pool.shutdown(cancel_futures=True)
 
     def submit(self, check: BlobCheck) -> Future[int]:
-        """Queues a check. The caller keeps the queue near `queued_max`."""
+        """Queues a check, to run after the earlier checks of the same fragments.
+
+        It needs the versions that those recompute. The caller keeps the queue near `queued_max`.
+        """
         earlier = [
             self._newest[fragment] for fragment in check.fragments if fragment in self._newest
         ]
@@ -96,9 +101,11 @@ class CheckPool:
         self.collect(pending_max=len(list(unfinished)))
 
     def collect(self, pending_max: int = 0) -> None:
-        """Takes the oldest results until at most `pending_max` checks are pending.
+        """Waits for the oldest checks until at most `pending_max` are pending, and counts them.
 
-        Raises the error of the first check that failed, which stays pending.
+        A check may defer reading a whole blob to a later merge that reads it anyway; that merge's
+        check then `covers` it. Raises the error of the first check that failed, which stays
+        pending.
         """
         while len(self._pending) > pending_max:
             check, future = self._pending[0]
@@ -112,10 +119,11 @@ class CheckPool:
                 self._deferred.pop(position, None)
 
     def first_difference(self, error: Corrupt) -> Corrupt:
-        """The first difference on the tape, given one that `collect` or the fold raised.
+        """Given one difference from the tape, finds the one that comes first on the tape.
 
-        Pending checks cover events before the fold's. And an earlier blob may differ that the
-        failed merge, or a later one, would have read.
+        Checks run behind the reading of events, so a pending one may fail at an earlier position.
+        And the full check of an earlier blob may have been deferred to a merge that now never
+        passes.
         """
         try:
             self.collect()

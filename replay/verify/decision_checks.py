@@ -45,12 +45,13 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
     """Raises Differs when the syncer would not have written this event in this state."""
     event = envelope.event
     match event:
-        case SettingsChanged() if before.closed is not None:  # `retain --pin` has written it itself
+        # A closed run has no syncer. `retain --pin` writes this event itself.
+        case SettingsChanged() if before.closed is not None:
             try:
                 check_final_change(before, event)
             except UsageError as error:
                 raise Differs(f"{event.kind} is refused: {error}", envelope.position) from None
-        # The syncer's own decisions. With `said` above 0, a sender asked for the change.
+        # The syncer's own decisions. `said`, a sender's message number, is 0 for those.
         case (
             RoundOpened()
             | WindowClosed()
@@ -80,7 +81,11 @@ def _check_admitted(before: RunState, event: LearnerMessage, envelope: Envelope)
 
 
 def _check_pending(before: RunState, event: TimedEvent, envelope: Envelope) -> None:
-    """Raises Differs unless a pending command of the syncer gives exactly this event."""
+    """Raises Differs unless the syncer, in the state `before`, would write exactly this event.
+
+    Its state machine lists the commands that are pending. The one for this event is carried out
+    again, with the durations that the event has recorded.
+    """
     waits = _recorded_waits(event)
     drafts = (
         from_timed_command(command, waits, envelope.writer)

@@ -98,14 +98,14 @@ class TapeSurvey:
     _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
 
     def add(self, envelope: Envelope) -> None:
-        """Takes in the next record of the tape."""
+        """Notes what the next record says about earlier blobs: deleted, rejected or read again."""
         self.marker.observe(envelope)
         self.deleted.observe(envelope)
         self.horizon = self.horizon.after(envelope)
         event = envelope.event
         self.is_closed |= isinstance(event, RunClosed)
         if isinstance(event, RunOpened):
-            self.inventory = Inventory(event.run)
+            self.inventory = Inventory(event.run)  # of the blobs that retention keeps
         if self.inventory:
             self.inventory.add(envelope)
         if isinstance(event, FragmentMerged):
@@ -144,7 +144,10 @@ class TapeSurvey:
         return MergeReads(deltas, base if is_kept else None, self.is_read_by_merge(position))
 
     def _add_reads(self, event: FragmentMerged, position: int) -> None:
-        """Notes that this merge reads its deltas and, if versions are stored whole, its base."""
+        """Notes which earlier events' blobs this merge reads, so that they are read only once.
+
+        These are its deltas and, if every version is stored whole, the fragment's previous version.
+        """
         self.read_by.update(dict.fromkeys(event.contributions, position))
         if event.stored != "whole":
             return
@@ -169,10 +172,11 @@ class CheckContext:
 def blob_checks(
     folded: FoldedEvent, context: CheckContext, snapshots: Mapping[int, RunState]
 ) -> Iterator[BlobCheck]:
-    """The checks of all blobs that an event names.
+    """Yields the checks of the stored blobs that an event names, to be run in threads.
 
-    `snapshots` holds the folded state of each position that has a stored snapshot. Below the
-    horizon only the blobs that it keeps are checked, and no merge is recomputed.
+    `snapshots` has the true state at each position of which a snapshot is stored. Blobs that
+    retention has deleted are skipped. The `survey` knows from a first pass over the tape how later
+    events use this one.
     """
     event = folded.envelope.event
     before = folded.before
@@ -190,10 +194,10 @@ def blob_checks(
             yield BlobCheck(position, partial(context.absent.unless_absent, read))
         case DeltaOffered():
             if survey.left_out_reasons.get(position, "").startswith(UNREADABLE_REASONS):
-                return
+                return  # a merge has recorded that this blob is missing or corrupt
             delta = (store, key_of_offer(before.run, event), event.manifest, position)
             whole = partial(check_tensors, *delta)
-            if survey.is_read_by_merge(position):
+            if survey.is_read_by_merge(position):  # so that it is not read twice
                 yield BlobCheck(position, partial(check_tensor_header, *delta), deferred=whole)
             else:
                 yield BlobCheck(position, whole)
@@ -219,14 +223,15 @@ def blob_checks(
 def _opening_checks(
     context: CheckContext, before: RunState, event: RunOpened, position: int
 ) -> Iterator[BlobCheck]:
-    """The checks of what a run is created with: its manifest, model files and first weights."""
+    """Yields the checks of what a run is created with: manifest, model files and weights."""
     store = context.store
     opening = context.opening
-    yield BlobCheck(position, lambda: event.opening.bytes)  # already read and checked
+    yield BlobCheck(position, lambda: event.opening.bytes)  # checked already; counts its bytes
     if opening.run.model.files:
         yield BlobCheck(position, lambda: ModelFiles(store, opening.run).verify())
     fragment_of = {manifest: index for index, manifest in enumerate(opening.fragments)}
     for key, manifest in initial_blobs(opening):
+        # The parameters, whose keys have `/global/`, must also be exactly their fragment's tensors.
         fragment = fragment_of.get(manifest) if "/global/" in key else None
         tensors = None if fragment is None else before.layout.tensors_of(fragment)
         yield BlobCheck(position, partial(check_tensors, store, key, manifest, position, tensors))
@@ -235,7 +240,12 @@ def _opening_checks(
 def _merge_check(
     context: CheckContext, before: RunState, event: FragmentMerged, position: int
 ) -> BlobCheck:
-    """The check that recomputes a merge; below the horizon it only reads what is still stored."""
+    """Builds the check that repeats a merge and compares the result with the stored one.
+
+    If retention has deleted the merge's inputs, the check only reads its output. A blob that a
+    merge reads as input needs no check of its own: this one `covers` its inputs, and the full read
+    of its output is `deferred` if a later merge reads that.
+    """
     whole = partial(_check_version, context.store, before, event, position)
     if not context.survey.horizon.is_complete_at(position):
         return BlobCheck(position, whole)
@@ -257,9 +267,9 @@ def _merge_check(
 def _abandoned_check(
     context: CheckContext, before: RunState, event: MergeAbandoned, position: int
 ) -> BlobCheck:
-    """The check that recomputes why a merge was abandoned.
+    """Builds the check that a merge was rightly abandoned, for too few usable deltas.
 
-    The excluded offers were compared with the others, so these are read too.
+    Deltas are left out by comparison with the others, so all readable ones of the round are read.
     """
     left_out = {offer.position for offer in event.left_out}
     unreadable = left_out - set(readable_offers(event.left_out))

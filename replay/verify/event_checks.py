@@ -53,7 +53,7 @@ class EventChecker:
 
     @classmethod
     def from_state(cls, self_test: bytes, state: RunState) -> EventChecker:
-        """A checker of the events after `state`, whose token counts it trusts."""
+        """A checker that starts at a snapshot's `state`, and trusts its counts of merged tokens."""
         merged = {
             (name, fragment): state.learners[name].token_fates(fragment)["merged"]
             for name in sorted(state.learners)
@@ -62,10 +62,11 @@ class EventChecker:
         return cls(self_test, merged, _versions=state.versions, _first_merge=state.step)
 
     def trim(self, state: RunState, merges_max: int) -> None:
-        """Forgets merges so that at most twice `merges_max` are kept.
+        """Bounds the memory of a long run by forgetting all but the last `merges_max` merges.
 
-        `state` is the one after the last checked event. An evaluation of a forgotten merge is no
-        longer checked.
+        It does so once there are twice as many. The merges serve to check which versions an
+        evaluation names, so `_versions` moves on to those at the first remembered merge. `state` is
+        the one after the last checked event.
         """
         if state.step - max(self._first_merge, state.opening.step) < 2 * merges_max:
             return
@@ -84,7 +85,10 @@ class EventChecker:
         check_decision(before, envelope)
 
     def token_accounts(self, state: RunState) -> tuple[TokenAccount, ...]:
-        """Every learner's tokens by outcome. Raises Differs when they do not add up."""
+        """Counts each learner's tokens by outcome, such as merged or lost, for every fragment.
+
+        Raises Differs if they do not add up to the tokens that it has trained.
+        """
         accounts = []
         for name in sorted(state.learners):
             learner = state.learners[name]
@@ -148,6 +152,7 @@ class EventChecker:
         if event.step < self._first_merge:
             return ""
         first_versions = self._versions or before.opening.versions
+        # A fragment's version grows by one with each of its merges up to the evaluated one.
         versions = tuple(
             first_version + bisect_right(self._merge_numbers.get(fragment, []), event.step)
             for fragment, first_version in enumerate(first_versions)
@@ -158,7 +163,11 @@ class EventChecker:
 
 
 def _merge_fault(before: RunState, event: FragmentMerged) -> str:
-    """Describes what is wrong with a merge's deltas, version or storage, or returns ""."""
+    """Describes what is wrong with a merge's deltas, version or storage, or returns "".
+
+    A merge is stored as a patch exactly if the run's protocol version (`rules`) rebuilds versions
+    from patches.
+    """
     window = _closed_window(before, event.round, event.fragment)
     if fault := rules.merge_fault(event, window, before.merge_quorum(event.round)):
         return fault
@@ -173,7 +182,8 @@ def _merge_fault(before: RunState, event: FragmentMerged) -> str:
 def _stored_fault(before: RunState, event: VersionStored) -> str:
     """Describes how a stored version differs from what its merge made, or returns "".
 
-    The state has the digests of only two versions: the one due to be stored, and the newest.
+    Only two versions can be compared, since the state has the digests of no others: the one that is
+    due to be stored, and the newest.
     """
     fragment = event.fragment
     first_versions = before.opening.versions

@@ -18,10 +18,10 @@ from streams.sanitize import sanitize
 
 
 def check_parent(source: TapeSource, place: str | None) -> tuple[bool | None, str]:
-    """Whether a fork starts from the state of its parent that it names, and a line about it.
+    """Checks that a forked run starts from the state that its parent really had.
 
-    None if there is no parent, or it is not in reach. Without a `place`, the parent is looked for
-    where it was forked, and on the fork's server.
+    Returns the verdict and a line for the user. The verdict is None if the run is no fork, or the
+    parent's tape is out of reach. `place` is where the parent is; by default it is searched for.
     """
     opening = _opening_of(source)
     parent = opening.parent
@@ -73,37 +73,41 @@ def _opening_of(source: TapeSource) -> Opening:
 
 
 def compare_with_parent(fork: Opening, source: TapeSource) -> None:
-    """Raises Differs unless a fork's manifest describes its parent's state at the fork point.
+    """Raises Differs unless a fork's manifest matches its parent's tape, read from `source`.
 
-    A fork may leave out residuals, and with another text the data cursors.
+    The parent is replayed to the fork's position, and to the one from which the learners continue
+    their data (`cursors_position`, 0 if the fork has other data). What a fork there would record is
+    then compared with what this one has recorded.
     """
     assert fork.parent is not None
-    named = fork.parent
+    claimed = fork.parent
     state = initial_state(_opening_of(source))
     envelopes = source.envelopes()
     first = next(envelopes)
-    point = ForkPoint(state, state, first.digest, named.is_rollback)
+    point = ForkPoint(state, state, first.digest, claimed.is_rollback)
     for envelope in chain([first], envelopes):
-        if state.position >= max(named.position, named.cursors_position):
+        if state.position >= max(claimed.position, claimed.cursors_position):
             break
         state = fold(state, envelope)
         point.data_state = state
-        if state.position == named.position:
+        if state.position == claimed.position:
             point.state = state
-    real = point.parent(named.source)
+    real = point.parent(claimed.source)
     outer_state = real.fragments
-    if fork.run.codecs.fragment == "fp32":  # exact patches leave no residual
+    if fork.run.codecs.fragment == "fp32":  # exact versions drop the quantization error
         outer_state = tuple(part.model_copy(update={"residual": None}) for part in real.fragments)
-    named_cursors = [(learner.id, learner.slot, learner.cursor) for learner in named.learners]
+    claimed_cursors = [(learner.id, learner.slot, learner.cursor) for learner in claimed.learners]
     real_cursors = [(learner.id, learner.slot, learner.cursor) for learner in real.learners]
+    if not claimed.cursors_position:
+        real_cursors = claimed_cursors
     for what, in_fork, in_parent in (
-        ("first record", (named.run, named.opened_digest), (real.run, real.opened_digest)),
-        ("record", (named.position, named.record_digest), (real.position, real.record_digest)),
-        ("state digest", named.state_digest, real.state_digest),
+        ("first record", (claimed.run, claimed.opened_digest), (real.run, real.opened_digest)),
+        ("record", (claimed.position, claimed.record_digest), (real.position, real.record_digest)),
+        ("state digest", claimed.state_digest, real.state_digest),
         ("parameters", (fork.layout, fork.fragments), (state.layout, point.state.parameters)),
-        ("outer state", named.fragments, outer_state),
-        ("tokens", named.tokens, real.tokens),
-        ("data cursors", named_cursors, real_cursors if named.cursors_position else named_cursors),
+        ("outer state", claimed.fragments, outer_state),
+        ("tokens", claimed.tokens, real.tokens),
+        ("data cursors", claimed_cursors, real_cursors),
     ):
         if in_fork != in_parent:
             raise Differs(f"the run's manifest does not have the {what} of {source.description}")

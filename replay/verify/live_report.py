@@ -60,9 +60,23 @@ class Alarm:
 def make_alarm(
     run: str, what: str, where: Envelope | int | None, key: str | None, now_seconds: float
 ) -> Alarm:
-    """An alarm for an event, for an unreadable position, or (None) for the whole run."""
+    """Builds the report of a difference that was found while following a live run.
+
+    `where` is the record that differs, or only a position if that is unreadable, or None if the
+    whole run is concerned. `key` names the blob that differs, if any.
+    """
     if not isinstance(where, Envelope):
-        return Alarm(run, what, where, "unread", None, None, key, None, None)
+        return Alarm(
+            run,
+            what,
+            where,
+            event="unread",
+            round=None,
+            fragment=None,
+            key=key,
+            bytes=None,
+            seconds_after=None,
+        )
     envelope = where
     event = where.event
     return Alarm(
@@ -152,7 +166,7 @@ def _number_field(event: Event, name: str) -> int | None:
 
 
 def _blob_bytes(event: Event, key: str | None) -> int | None:
-    """The size of the blob `key`, if the event has its manifest."""
+    """The size of the blob `key`, if the event names it. A key ends with its blob's digest."""
     if key is None:
         return None
     for name in ("parameters", "momentum", "report", "manifest", "opening"):
@@ -187,7 +201,10 @@ class Lag:
                 self._samples.append(EndSample(end, now_seconds))
 
     def behind(self, position: int, now_seconds: float) -> tuple[int, float]:
-        """The number of events after `position`, and the seconds since the first was seen."""
+        """How far a reader at `position` lags: in events, and in seconds since the next appeared.
+
+        `_samples` say when the tape was first seen to end at which position.
+        """
         while self._samples and self._samples[0].position <= position:
             self._samples.popleft()
         if position >= self.end:

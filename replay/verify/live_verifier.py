@@ -58,6 +58,7 @@ class LiveVerifier:
     def __init__(
         self, tape: Tape, shadow: ShadowSyncer, threads: int, output: FollowOutput
     ) -> None:
+        """Prepares to follow a live tape from where `shadow`, a copy of the syncer's state, is."""
         self.stop = asyncio.Event()
         self.result = FollowResult(tape.run, first=shadow.state.position + 1)
         self.result.position = shadow.state.position
@@ -66,8 +67,8 @@ class LiveVerifier:
         self._output = output
         self._arrivals: asyncio.Queue[Envelope] = asyncio.Queue(BATCH_MAX)
         self._wakeup = asyncio.Event()
-        self._running: deque[PendingChecks] = deque()
-        self._difference: tuple[Corrupt, Envelope | None] | None = None
+        self._running: deque[PendingChecks] = deque()  # events whose blobs are being checked
+        self._difference: tuple[Corrupt, Envelope | None] | None = None  # and its record
         self._is_stopping = threading.Event()
         self._is_store_down = False
         self._lag = Lag()
@@ -97,7 +98,11 @@ class LiveVerifier:
         return self.result
 
     async def _check(self, reader: asyncio.Task[None]) -> None:
-        """Folds records and collects results until a difference, the run's end or `stop`."""
+        """The main loop: checks records as they arrive, until a difference, the end or `stop`.
+
+        Blob checks run in threads. A difference is reported only once all earlier events have
+        passed, since one of those may differ too. `reader` is the task that receives the records.
+        """
         arrival_seconds = time.monotonic()
         while not self.stop.is_set():
             self._wakeup.clear()
@@ -130,7 +135,7 @@ class LiveVerifier:
         return not self._pool.is_full() and len(self._running) < RUNNING_EVENTS_MAX
 
     async def _fold_arrivals(self) -> None:
-        """Folds the queued records and starts their checks."""
+        """Applies the received records to the state, and starts the checks of their blobs."""
         records = [self._arrivals.get_nowait()]
         while not self._arrivals.empty() and len(records) < BATCH_MAX:
             records.append(self._arrivals.get_nowait())
@@ -163,7 +168,10 @@ class LiveVerifier:
             return size_bytes
 
     def _collect_results(self) -> None:
-        """Takes the results of the oldest events whose checks have all finished."""
+        """Advances the verified position past the events whose checks have all passed.
+
+        If a check has failed, its event becomes the difference, and later ones no longer matter.
+        """
         result = self.result
         pool = self._pool
         failed = None
@@ -195,9 +203,10 @@ class LiveVerifier:
         raise AssertionError("the tape subscription ended without an error")
 
     async def _check_horizon(self, error: Corrupt) -> None:
-        """Raises BeyondHorizon if retention deleted a blob before it was checked.
+        """Raises BeyondHorizon if a blob is missing only because retention has deleted it.
 
-        A difference in readable data remains a difference, even below the horizon.
+        A verifier that lags can come too late, which is no difference. To tell, it reads the rest
+        of the tape for the newest horizon, the position up to which blobs are deleted.
         """
         if not isinstance(error, BlobGone):
             return
@@ -272,6 +281,7 @@ class LiveVerifier:
             line = format_lag(self.result, events, seconds)
             if self._output.status is not None:
                 self._output.status(line)
+            # Two thresholds, so that a lag near one of them does not cause a stream of notes.
             has_changed = seconds < LAG_SECONDS if is_late else seconds > BEHIND_SECONDS
             is_note_due = now_seconds - noted_seconds >= SHADOW_STATUS_SECONDS
             if has_changed:
@@ -286,7 +296,10 @@ class LiveVerifier:
 async def verify_live(
     source: TapeSource, start: str, threads: int, output: FollowOutput
 ) -> FollowResult:
-    """Verifies a live run from `--from` on, until its close, a difference or a signal."""
+    """Verifies a live run as it goes, until its close, a difference or a signal.
+
+    `start` is the value of `--from`. The `shadow` is a read-only copy of the syncer's state.
+    """
     assert source.address is not None
     check_reader_key(source.address.nats, needs_all=True)
     stop = asyncio.Event()

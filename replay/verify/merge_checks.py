@@ -59,10 +59,11 @@ def check_merge(
     reads: MergeReads,
     absent: AbsentBlobs,
 ) -> int:
-    """Recomputes a merge and compares its result and its blobs. Returns the bytes checked.
+    """Repeats a merge, and raises Differs unless its event and its stored blobs agree.
 
-    `order` includes the left-out offers that can be read: they must be left out for the same
-    reasons. Of the tensors that a later merge reads, only the headers are checked here.
+    Returns the bytes that were checked. `order` has the merge's inputs, including the readable
+    deltas that it left out: they must be left out again, for the same reasons. If a later merge
+    reads this one's tensors anyway (`reads.is_read_later`), only their headers are checked here.
     """
     merged = _recompute_merge(versions, order, position)
     _check_left_out(merged.left_out, event.left_out, position)
@@ -120,6 +121,7 @@ def _check_digests(
                 getattr(merged, other_name).manifest != manifest
                 for other_name, (_, manifest) in named.items()
             )
+            # Not every blob of a merge is stored, so a missing one may be no further error.
             unstored = f"{count} of the merge's {len(named)} blobs differ"
             difference = str(error) if name in order.stored_names else unstored
         raise Differs(
@@ -133,9 +135,10 @@ def _check_digests(
 def check_abandoned_merge(
     versions: VersionReader, order: MergeOrder, event: MergeAbandoned, position: int
 ) -> int:
-    """Recomputes why an abandoned merge left offers out. Returns 0: other checks count the bytes.
+    """Repeats a merge that was abandoned, and checks that it leaves out the same deltas.
 
-    An event that is full lists only the first offers that were left out.
+    An event has room for only LEFT_OUT_MAX of them, so a full one is compared that far. Returns 0
+    as the bytes checked, since the deltas' own checks count them.
     """
     left_out = _recompute_merge(versions, order, position).left_out
     if len(event.left_out) == LEFT_OUT_MAX:
@@ -167,9 +170,10 @@ def _recompute_merge(
 
 
 def _merge_from_base(versions: VersionReader, order: MergeOrder) -> MergedFragment | AbandonedMerge:
-    """Merges the deltas into the version that the merge started from.
+    """Merges the deltas into the fragment's previous version.
 
-    Where versions are not stored, the result is kept for the fragment's next merge.
+    Newer runs do not store every version. For them, the result is cached, since the fragment's next
+    merge starts from it.
     """
     if not rules_of(order.rules).rebuilds_versions:
         return merge_fragment(order, versions.store, sleep=_no_sleep)
@@ -188,7 +192,11 @@ def _merge_from_base(versions: VersionReader, order: MergeOrder) -> MergedFragme
 def _check_left_out(
     found: tuple[LeftOut, ...], recorded: tuple[LeftOut, ...], position: int
 ) -> None:
-    """Raises Differs unless the same offers are left out for the same reasons as on the tape."""
+    """Raises Differs unless the repeated merge leaves out the `recorded` deltas, likewise.
+
+    A delta that is missing now raises BlobGone. One that the syncer could not read then is ignored,
+    since that cannot be repeated.
+    """
     reasons = {offer.position: offer.reason for offer in found}
     missing = [delta for delta, reason in reasons.items() if reason.startswith(MISSING)]
     if missing:
@@ -215,7 +223,10 @@ def _check_left_out(
 
 
 def _read_bytes(order: MergeOrder, reads: MergeReads) -> Iterator[int]:
-    """The size of each blob in `reads`."""
+    """Yields the sizes of the input blobs that a repeated merge has read, and so checked.
+
+    These are the deltas in `reads`, and the previous version if `reads` has it as the base.
+    """
     for delta in order.contributions:
         if delta.position in reads.deltas:
             yield delta.manifest.bytes

@@ -64,19 +64,25 @@ class ShadowSyncer:
     def __init__(
         self, store: BlobStore, opening: Opening, state: RunState | None = None, first: int = 1
     ) -> None:
+        """Starts at a snapshot's `state` or the run's beginning; checks blobs from `first` on."""
         self.state = initial_state(opening) if state is None else state
         self.unchecked_snapshots = 0
         self._first = first
         self._context = CheckContext(store, opening, TapeSurvey(), VersionReader(store))
         self.deleted = self._context.survey.deleted
-        answer = self_test()
+        self_test_digest = self_test()
         self._event_checker = (
-            EventChecker.from_state(answer, state) if state else EventChecker(answer)
+            EventChecker.from_state(self_test_digest, state)
+            if state
+            else EventChecker(self_test_digest)
         )
-        self._states: deque[RunState] = deque(maxlen=STATES_MAX)
+        self._states: deque[RunState] = deque(maxlen=STATES_MAX)  # to check snapshots against
 
     def fold(self, records: Sequence[Envelope]) -> FoldResult:
-        """Folds the next records, up to the first invalid one."""
+        """Checks the next records and applies them to the state, up to the first invalid one.
+
+        The result has the checks of their blobs, which are yet to be run.
+        """
         folded = FoldResult()
         for envelope in records:
             try:
@@ -102,7 +108,10 @@ class ShadowSyncer:
         return PendingChecks(envelope, self.state.step, checks)
 
     def _checks(self, folded: FoldedEvent) -> tuple[BlobCheck, ...]:
-        """An event's blob checks. A delta is read only once, by the merge that uses it."""
+        """The checks of an event's blobs. A delta has none: the merge that uses it reads it.
+
+        A snapshot is checked only if the state at its position is still in memory.
+        """
         event = folded.envelope.event
         if folded.envelope.position < self._first or isinstance(event, DeltaOffered):
             return ()
@@ -133,7 +142,10 @@ async def start_shadow(
 async def _load_shadow(
     tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
 ) -> ShadowSyncer:
-    """Reads the run's manifest and the newest snapshot before `first`, to start folding there."""
+    """Creates a read-only copy of the syncer's state, to verify a live run from `first` on.
+
+    It starts at the newest snapshot before that position, or else at the run's beginning.
+    """
     opening = await asyncio.to_thread(read_opening, store, opened)
     end = first + BATCH_MAX  # SnapshotStored comes a little after the snapshot's own position
     state = await newest_stored_state(tape, store, opening, end, first, note) if first > 1 else None

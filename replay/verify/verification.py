@@ -73,6 +73,9 @@ def verify_run(
     Raises RulesUnknown for events written by unknown rules, and TransientError when the tape or the
     store cannot be reached, or blobs were deleted before they were read. All other faults are the
     result's `first_difference`.
+
+    A first pass over the tape, the `survey`, finds out which blobs are deleted or read again later.
+    The second pass runs the checks.
     """
     result = VerificationResult(source.run, source.description)
     survey = TapeSurvey()
@@ -141,7 +144,10 @@ def _run_checks(
 
 
 def _with_lost_states(error: Corrupt, source: TapeSource, context: CheckContext) -> Corrupt:
-    """For a merged delta that is missing or damaged, adds the states that depend on it."""
+    """Extends the error about a missing or damaged delta by the model states that it costs.
+
+    Where versions are not stored whole, they are rebuilt from deltas. Other errors are unchanged.
+    """
     if not isinstance(error, Differs) or error.key is None:
         return error
     for envelope in source.envelopes():
@@ -162,7 +168,11 @@ def _all_checks(
     result: VerificationResult,
     report_progress: ReportProgress,
 ) -> Iterator[BlobCheck]:
-    """Checks every event and yields its blob checks, in the order of the tape."""
+    """Checks every event, and yields the checks of its blobs, in the order of the tape.
+
+    `states` keeps each state of which a snapshot is stored, until that is compared with it. A
+    synthetic tape, which `replay goodput` writes, has no blobs except the initial ones.
+    """
     checker = EventChecker(self_test())
     survey = context.survey
     states: dict[int, RunState] = {}
