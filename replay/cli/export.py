@@ -184,6 +184,7 @@ def fork(
     from streams.events import RunOpened
     from streams.subjects import check_name
 
+    # NEWEST is a merge number beyond any real one, and so also the longest valid number.
     until = str(NEWEST) if skip_data_until == "end" else skip_data_until
     if until is not None and not (until.isdecimal() and len(until) <= len(str(NEWEST))):
         raise UsageError(f"--skip-data-until takes a merge number or `end`, got {until[:40]!r}")
@@ -198,6 +199,8 @@ def fork(
     place = source.description if "://" in run else str(Path(run).resolve())
     here = _parent_here(run, source.url, parent_folder)
     with closing(source.open_store(first.event)) as blobs, progress("forking") as report_progress:
+        # The fork is written to the store in its parent's config, unless the parent's blobs were
+        # really found in another: one given by --store, or in a folder that was moved.
         is_in_other_store = here.setdefault("store", blobs.url) != blobs.url
         if is_in_other_store and (store or parent_folder):
             here["store"] = store or blobs.url
@@ -210,7 +213,10 @@ def fork(
 
 
 def _parent_here(run: str, server: str | None, folder: Path | None) -> dict[str, Any]:
-    """The `here` settings that a fork starts with: its parent's config's, or else the server."""
+    """The machine-specific settings (`here`) that a fork starts with.
+
+    They are those of its parent's config. Without one, they are only the parent's server.
+    """
     from decodiloco.config import load_config
 
     config = folder / "run.toml" if folder else None

@@ -151,7 +151,10 @@ def report(
 def _finders(
     place: str, others: list[str] | None, store: str | None, endpoint: str | None
 ) -> list[tuple[str, Callable[[], TapeSource]]]:
-    """Each run's place as it is shown, and the call that resolves it. `store` is the first's."""
+    """For each run to show: its path without credentials, and a function that finds its tape.
+
+    `store` applies only to the first run.
+    """
     from replay.page.indexed_run import shown_place
     from replay.tape.source import find_source
 

@@ -107,13 +107,14 @@ def simulate(
     Exits 1 if an invariant breaks, or if 200 seeds or more never took a rare branch. A failing seed
     is reduced to the faults that it needs, and saved for the other commands.
     """
-    faults = old_faults if faults is None else faults
+    faults = old_faults if faults is None else faults  # --hardships is its former name
     if faults == "list":
         for name, kind in sorted(FAULT_KINDS.items()):
             print(f"{name:16} {kind.description}")
         return
     wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
+    # The folder is created only for a failing seed, so check now that it could be.
     nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
     if not nearest.is_dir():
         raise UsageError(f"--dir {folder}: a file is in the way; choose another folder")
@@ -125,7 +126,7 @@ def simulate(
         typer.echo("--keep needs --seed: only failing seeds are saved", err=True)
     expected = wanted or ()
     if wanted and seed is not None:
-        expected = _planned(seed, wanted, merges)
+        expected = _injectable_faults(seed, wanted, merges)
     count = processes or os.cpu_count() or 1
     began = time.monotonic()
     with progress("simulating") as report:
@@ -133,13 +134,14 @@ def simulate(
     seconds = time.monotonic() - began
     for name in expected:
         kind_name, _, _ = name.partition(".")
-        if result.ok and not result.branches[f"hardship {kind_name}"]:
+        was_injected = result.branches[f"hardship {kind_name}"] > 0
+        if result.ok and not was_injected:
             typer.echo(f"no run reached the fault {name}; try other seeds or --merges", err=True)
     if keep and seed is not None and result.ok:
         world = World(draw_scenario(seed, wanted, merges))
         world.play()
         print(f"record: {campaign.save_record(world, folder / f'seed-{seed}')}")
-    for line in _lines(result, seconds):
+    for line in _report_lines(result, seconds):
         print(line)
     if as_json:
         print_json(_as_json(result, seconds))
@@ -147,8 +149,8 @@ def simulate(
         raise typer.Exit(1)
 
 
-def _planned(seed: int, wanted: tuple[str, ...], merges: int) -> tuple[str, ...]:
-    """The named faults that this seed can have. The others are reported."""
+def _injectable_faults(seed: int, wanted: tuple[str, ...], merges: int) -> tuple[str, ...]:
+    """Those of the `wanted` faults that this seed's run can have; prints a note on the others."""
     from replay.world.case import draw_scenario
 
     faults = draw_scenario(seed, wanted, merges).faults
@@ -190,8 +192,11 @@ def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
     return names
 
 
-def _lines(result: Campaign, seconds: float) -> Iterator[str]:
-    """A campaign's report: totals, checks by invariant, missed branches and failed seeds."""
+def _report_lines(result: Campaign, seconds: float) -> Iterator[str]:
+    """Yields the report on all simulated seeds: totals, checks by invariant, and failures.
+
+    A branch that is never taken is a rare situation that so many seeds should have produced.
+    """
     rate = 60 * result.seeds / max(seconds, 1e-9)
     yield (
         f"{result.seeds} seeds, {result.events:,} events, {result.merges:,} merges "
@@ -355,7 +360,10 @@ def _check_tape_options(
     has_other_mode: bool,
     length: tuple[float, int, float],
 ) -> None:
-    """Raises UsageError for options that need `--tape` without it, or conflict with it."""
+    """Raises UsageError for options that need `--tape` without it, or conflict with it.
+
+    `length` has the values of --days, --seeds and --rounds-days, which must be their defaults.
+    """
     if tape is None:
         if run is not None or failures is not None:
             raise UsageError("--run and --failures require --tape")

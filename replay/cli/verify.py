@@ -93,7 +93,16 @@ def verify(
     if following:
         once = {"--fragments": fragments, "--invariants": invariants, "--parent": parent}
         refuse_options("not with --follow", once)
-        follow(place, True, first or "1", threads or 1, alarm, store, store_endpoint, as_json)
+        follow(
+            place,
+            verify=True,
+            first=first or "1",
+            threads=threads or 1,
+            alarm=alarm,
+            store=store,
+            store_endpoint=store_endpoint,
+            as_json=as_json,
+        )
     else:
         refuse_options("only with --follow", {"--from": first, "--alarm": alarm})
         places = place, store, store_endpoint
@@ -108,6 +117,11 @@ def _verify_once(
     invariants: bool,
     as_json: bool,
 ) -> None:
+    """Verifies a run as far as its tape goes now, prints the report, and exits 1 on a failure.
+
+    `places` are the run, its store and that store's endpoint. If all agrees, a fork is also
+    compared with its parent, and the `invariants` are checked if asked for.
+    """
     from decodiloco.process.resources import usable_cores
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
@@ -138,7 +152,7 @@ def _verify_once(
             fields |= {"ok": agrees is not False, "parent_agrees": agrees}
             print(line)
     if invariants and fields["ok"]:
-        fields |= _check_invariants(source, not result.synthetic)
+        fields |= _check_invariants(source, with_bytes=not result.synthetic)
     if as_json:
         print_json(fields)
     if not fields["ok"]:
@@ -389,6 +403,7 @@ def _broken_lines(tapes: tuple[OpenedTape, OpenedTape]) -> Iterator[str]:
 
 
 def _bytes_lines(compared: BlobComparison | None) -> Iterator[str]:
+    """Yields the report of `diff --bytes`: how many blobs differ, and how the first ones do."""
     from decodiloco.monitor.status.describe import format_bytes
 
     if compared is None:

@@ -75,7 +75,7 @@ def compare_merges(
     open_a: OpenWeights,
     open_b: OpenWeights,
 ) -> None:
-    """Measures the distance between differing parameters of versions that both runs created."""
+    """Describes in `found` how far apart the weights are, for each pair of differing merges."""
     for pair in pairs:
         if pair.one is None or pair.other is None:
             continue
@@ -101,6 +101,7 @@ def compare_merges(
 def _first_differing_byte(
     store_a: BlobStore, store_b: BlobStore, key: str, size: int
 ) -> int | None:
+    """The offset of the first byte in which two stores' copies of a blob differ, or None."""
     for start in range(0, size, READ_BYTES):
         stop = min(start + READ_BYTES, size)
         offset = first_difference(store_a.read(key, start, stop), store_b.read(key, start, stop))
@@ -144,7 +145,11 @@ def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
 def _tensor_at(
     store_a: BlobStore, store_b: BlobStore, key: str, manifest: Manifest, offset: int
 ) -> tuple[TensorEntry, int] | None:
-    """The float tensor that contains a byte of a blob, and its start offset; or None."""
+    """Finds the float tensor that contains byte `offset` of a blob, and where that starts.
+
+    It takes the blob's header from whichever store has a readable one. None if there is no such
+    tensor.
+    """
     for store in (store_a, store_b):
         header_bytes = LENGTH_BYTES + int.from_bytes(store.read(key, 0, LENGTH_BYTES), "little")
         if header_bytes > min(manifest.bytes, HEADER_BYTES_MAX):
@@ -160,7 +165,7 @@ def _tensor_at(
 
 
 def _describe_arrays(pairs: Iterable[tuple[str, np.ndarray, np.ndarray]]) -> str:
-    """The first element that differs, and the relative norm over all tensors, in float64."""
+    """Describes how two sets of named tensors differ: the first element, and the relative norm."""
     first = ""
     error_squares = 0.0
     norm_squares = 0.0

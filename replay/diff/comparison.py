@@ -24,7 +24,11 @@ StateSummary = Mapping[str, str]
 
 
 def summarize_state(state: RunState) -> StateSummary:
-    """One line each for the run, its versions, its digest, every round and every learner."""
+    """Describes a syncer's state as labelled lines, to show beside another's.
+
+    There is one each for the run, its versions, its digest, every round and every learner. The
+    fence is the number of the leader's term.
+    """
     unit = state.config.work_unit
     leader = f", led by {state.leader}" if state.leader else ""
     lines = {
@@ -54,7 +58,7 @@ def _format_closing(state: RunState) -> str:
 
 
 def _format_round(state: RunState, round_: Round) -> str:
-    """A round's line: its fragment and version, whether it is open, and whose deltas it has."""
+    """Describes an unmerged round: fragment, version, whether it still collects, and its deltas."""
     if round_.is_open:
         offers = [
             (offer.position, offer.learner) for offer in state.waiting_offers(round_.fragment)
@@ -163,7 +167,11 @@ class Comparison:
 
 
 def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
-    """Reads both tapes to the end and compares them."""
+    """Reads two tapes in step until they diverge, then each to its end, and compares them.
+
+    Tapes of one run begin with the same record. Their states are replayed up to the divergence, and
+    the merges after it are collected and paired.
+    """
     first_a = one.next()
     first_b = other.next()
     assert first_a is not None and first_b is not None, "a tape holds at least RunOpened"
@@ -173,7 +181,7 @@ def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
         side.add(opened)
         if side.opening is not None:
             side.state = _next_state(initial_state(side.opening), opened)
-    agreed = AgreedPoint(1, first_a.time_seconds, 0)
+    agreed = AgreedPoint(position=1, time_seconds=first_a.time_seconds, step=0)
     divergence = None
     while True:
         record_a = one.next()
@@ -223,7 +231,11 @@ def _find_divergence(
     record_b: Envelope,
     same_run: bool,
 ) -> Divergence:
-    """Describes the first two records that differ: their fields, and the states before them."""
+    """Describes the first two records that differ: their fields, and the states before them.
+
+    Writer, time and source count only for tapes of the same run, since two runs always differ in
+    them.
+    """
     state_a = summarize_state(one.state) if one.state else None
     state_b = summarize_state(other.state) if other.state else None
     changes = [
@@ -242,7 +254,10 @@ def _find_divergence(
 def _opening_changes(
     one: ComparedTape, first_a: Envelope, other: ComparedTape, first_b: Envelope
 ) -> tuple[FieldChange, ...]:
-    """How two openings differ: settings, tensors and initial fragments, where known."""
+    """Lists how two runs differ at their creation: in settings, tensors or initial weights.
+
+    If nothing else does, it lists who wrote their first records, and when.
+    """
     changes: list[FieldChange] = []
     if one.opening is not None and other.opening is not None:
         opening_a = one.opening

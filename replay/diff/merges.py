@@ -65,7 +65,7 @@ class MergeCollector:
         self.count = 0
 
     def add(self, envelope: Envelope) -> None:
-        """Processes the next event. An offer is remembered until it is settled."""
+        """Tracks the deltas that wait for a merge, and keeps each merge once `is_collecting`."""
         event = envelope.event
         if isinstance(event, DeltaOffered):
             self.offers[envelope.position] = event

@@ -59,9 +59,13 @@ class OpenedTape:
         return horizon
 
     def open_weights(self, merge: FragmentMerged) -> TensorBlob:
-        """The parameters that one of its merges made. Raises BlobMissing or BlobCorrupt."""
+        """Opens the parameters that one of this tape's merges made, rebuilding them if needed.
+
+        Raises BlobMissing or BlobCorrupt.
+        """
         if self.store is None or self.opening is None:
             raise BlobMissing(f"the manifest of run {self.source.run} cannot be read")
+        # Naming a version takes only the run's layout and protocol version, which never change.
         first = replace(initial_state(self.opening), rules=self.opened.rules)
         version = first.version_name(merge.fragment, version_made_by(merge))
         find_inputs = InputsFromTape(self.opening, partial(read_available, self.source, []))
@@ -128,7 +132,12 @@ def compare_stores(
     report_progress: ReportProgress,
     note: Notify,
 ) -> BlobComparison | None:
-    """Compares both copies of each blob in the common prefix, and the merges that are shown."""
+    """Compares the stored blobs of two tapes; None if one of the stores is not found.
+
+    For tapes of one run, both copies of each blob up to the divergence are compared. Then so are
+    the weights of the first `merges` differing merges. Blobs that retention has deleted, those up
+    to a tape's horizon, are skipped.
+    """
     one, other = tapes
     if one.store is None or other.store is None:
         note("no bytes are compared: a store is not found")
@@ -151,7 +160,7 @@ def compare_stores(
                 if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
                     continue
                 event = envelope.event
-                if _is_deleted_checkpoint(event, tapes) or _is_dropped(event, tapes):
+                if _is_deleted_checkpoint(event, tapes) or _is_replaced_version(event, tapes):
                     continue
                 yield from blobs_named_by(one.source.run, event, one.opening)
 
@@ -178,7 +187,7 @@ def _is_deleted_checkpoint(event: Event, tapes: Iterable[OpenedTape]) -> bool:
     )
 
 
-def _is_dropped(event: Event, tapes: Iterable[OpenedTape]) -> bool:
+def _is_replaced_version(event: Event, tapes: Iterable[OpenedTape]) -> bool:
     """Whether one of the stores lacks this stored version: a later one may have replaced it."""
     return isinstance(event, VersionStored) and any(
         tape.store.size(key) is None

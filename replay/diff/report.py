@@ -45,7 +45,10 @@ def report_lines(
 
 
 def comparison_as_json(comparison: Comparison, merges_max: int) -> dict[str, object]:
-    """The fields that `replay diff --json` prints."""
+    """The comparison as `replay diff --json` prints it.
+
+    `facts` are each tape's number of events, and `parting` is where they diverge.
+    """
     divergence = comparison.divergence
     return {
         "agrees": comparison.agrees,
@@ -103,6 +106,7 @@ def _format_agreement(comparison: Comparison) -> str:
 
 
 def _end_lines(comparison: Comparison) -> Iterator[str]:
+    """Says which of two tapes that agree goes on for longer, if either does."""
     longer = comparison.length_difference
     if longer == 0:
         yield "both tapes end there"
@@ -120,6 +124,7 @@ def _divergence_lines(divergence: Divergence, comparison: Comparison) -> Iterato
         (ONE, OTHER), (divergence.one, divergence.other), divergence.offers, strict=True
     ):
         row = make_row(record, comparison.agreed.step, offers)
+        # A row of `replay show` has a cell for the run and one per learner; here they share one.
         texts = [row.run, *(f"{name}: {row.cells[name]}" for name in sorted(row.cells))]
         row = replace(row, run="; ".join(text for text in texts if text))
         yield prefix + format_row(row, (), ColumnWidths())
@@ -166,7 +171,7 @@ def _consequence_lines(comparison: Comparison, merges_max: int) -> Iterator[str]
 
 
 def _merge_lines(merge: ComparedMerge | None, unit: str) -> dict[str, str]:
-    """The labelled lines of one merge: its result, each contribution, and those left out."""
+    """Describes a merge as labelled lines: its result, each merged delta, and those left out."""
     if merge is None:
         return {"merge": "not made"}
     event = merge.event

@@ -25,9 +25,11 @@ _INSTALL = "pip install 'decodiloco[hf]'"
 def exported_model(
     state: StateAt, like: str | None, note: Notify, merged: bool = False
 ) -> ExportedModel:
-    """The model named `like`, the one stored with the run, or the built-in decoder.
+    """Builds the model to export from a run's state, in the best form that is known.
 
-    A run of an adapter gives that adapter, or with `merged` its base with the adapter merged in.
+    That is the transformers model named `like`, or else the one that the run describes. Without
+    either, a script's model is a plain state dict, and the built-in decoder a GPT-2. A run of an
+    adapter gives that adapter, or with `merged` its base with the adapter merged in.
     """
     settings = state.opening.run.model
     names_its_model = settings.files or state.opening.adapter or state.opening.model_config
@@ -49,9 +51,10 @@ def exported_model(
 
 
 def save_state(state: StateAt, path: Path, like: str | None, note: Notify) -> None:
-    """Writes the file of `replay state -o`.
+    """Writes the model as the single safetensors file of `replay state -o`.
 
-    It is a checkpoint if the transformers model is known, else a state dict.
+    If its transformers model is known, the tensors are named as in that model's checkpoints, with a
+    tied one under each name. Otherwise it is a state dict, with notes on what that lacks.
     """
     is_stored = bool(state.opening.run.model.files) and not state.opening.adapter
     if like is not None or (is_stored and find_spec("transformers")):
@@ -75,7 +78,7 @@ def save_state(state: StateAt, path: Path, like: str | None, note: Notify) -> No
 
 
 def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
-    """The best evaluation, as `find_best` defines it.
+    """The run's evaluation with the best validation result, for `export --best`.
 
     Raises NotReached if there is none, and BeyondHorizon if retention deleted its state.
     """

@@ -74,7 +74,7 @@ def write_model(
     shard_bytes_max: int,
     report_progress: ReportProgress,
 ) -> list[str]:
-    """Writes all files and returns their names. Raises OSError."""
+    """Writes a Hugging Face model folder, and returns the names of its files. Raises OSError."""
     shards = _split(model.tensors, shard_bytes_max)
     if model.is_adapter:  # PEFT reads a single file
         shards = {ADAPTER_WEIGHTS: list(model.tensors)}
@@ -101,7 +101,7 @@ def write_model(
 def _split(tensors: Sequence[LazyTensor], shard_bytes_max: int) -> dict[str, list[LazyTensor]]:
     """Packs the tensors into shards, by file name. One above the limit gets a file of its own."""
     shards: list[list[LazyTensor]] = []
-    free_bytes = -1
+    free_bytes = -1  # so that even an empty first tensor starts a shard
     for tensor in tensors:
         if tensor.size_bytes > free_bytes:
             shards.append([])

@@ -27,9 +27,10 @@ _EMBEDDINGS = ("transformer.wte", "transformer.wpe", "lm_head")
 
 
 def byte_decoder_as_gpt2(model: ModelConfig, trained: Sequence[LazyTensor]) -> ExportedModel | None:
-    """The built-in decoder as a GPT-2, which it exactly is, with zero biases and the exact GELU.
+    """Converts the built-in byte-level decoder to a Hugging Face GPT-2, with a tokenizer.
 
-    None unless `trained` are the tensors of the decoder that `model` describes.
+    The two are the same model if the biases are zero and the GELU is exact. Returns None unless
+    `trained` are the tensors of the decoder that `model` describes.
     """
     layers = {f"{name}.weight": (gpt2_name, shape) for name, gpt2_name, shape in _layers(model)}
     shapes = {name: shape for name, (_, shape) in layers.items()}
@@ -88,7 +89,10 @@ def _layers(model: ModelConfig) -> Iterator[tuple[str, str, tuple[int, ...]]]:
 
 
 def _convert(weight: LazyTensor, layer: str) -> list[LazyTensor]:
-    """A weight as GPT-2's `layer` stores it: except in embeddings, transposed with a zero bias."""
+    """Converts a weight to the tensors of GPT-2's `layer`.
+
+    Except in embeddings, GPT-2 stores weights transposed and has a bias, which is zero here.
+    """
     if layer in _EMBEDDINGS:
         return [replace(weight, name=f"{layer}.weight")]
     outputs = weight.shape[:1]

@@ -18,10 +18,15 @@ from replay.errors import NotExportable
 from replay.state.rebuilt_state import StateAt
 
 PEFT_PREFIX = "base_model.model."  # before the names of the base model
+CLASS_IN_CONFIG = None  # in place of an auto class: the class that the model's config names
 
 
 def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> ExportedModel:
-    """The transformers model of a run, or its PEFT adapter."""
+    """Builds a run's transformers model, or its PEFT adapter, from the trained tensors.
+
+    A template supplies the config and the untrained tensors. It is the model named `like`, or the
+    one stored with the run. With `merged`, an adapter is merged into its base model.
+    """
     names = [(tensor.name, *tensor.aliases) for tensor in state.opening.layout.model_tensors]
     trained = Trained(state.lazy_parameters(), names)
     named = None if like is None else named_template(like)
@@ -30,24 +35,33 @@ def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> E
         model = _adapter(state, named, trained, note, merged)
         is_scripted = state.opening.run.is_scripted
         return _with_statistics(model, state.lazy_statistics(note), note) if is_scripted else model
-    if state.opening.run.is_scripted:
+    if state.opening.run.is_scripted:  # its model may have running statistics, as of BatchNorm
         statistics = state.lazy_statistics(note)
         names += [(tensor.name,) for tensor in statistics]
         trained = Trained([*trained.tensors, *statistics], names)
-    if config := state.opening.model_config:  # that of `--like` may be for another head
+    classes_to_try: list[str | None] = [CLASS_IN_CONFIG]
+    if config := state.opening.model_config:
+        # The run's own config counts, since that of `like` may be for another head.
         template = (named or _script_template(state)).with_config(json.loads(config))
-        return transformers_model(template, trained, [None], note)
-    if named is None:
-        return transformers_model(stored_template(state.model_files()), trained, [CAUSAL], note)
-    # A loop may have loaded only the language model of a model that also has a vision encoder.
-    is_nested = "text_config" in named.read_json(CONFIG)
-    return transformers_model(named, trained, [None, CAUSAL] if is_nested else [None], note)
+    elif named is None:  # the built-in trainer has loaded it, as a causal language model
+        template = stored_template(state.model_files())
+        classes_to_try = [CAUSAL]
+    else:
+        template = named
+        # A script may have loaded only the language model of one that also has a vision encoder.
+        if "text_config" in named.read_json(CONFIG):
+            classes_to_try.append(CAUSAL)
+    return transformers_model(template, trained, classes_to_try, note)
 
 
 def _with_statistics(
     model: ExportedModel, statistics: list[LazyTensor], note: Notify
 ) -> ExportedModel:
-    """Gives a base with a merged adapter the running statistics that it was trained with."""
+    """Replaces the model's running statistics (BatchNorm's, say) by the trained ones.
+
+    Training an adapter changes those of its base. A note names any that the export has no place
+    for.
+    """
     by_name = {tensor.name.removeprefix(PEFT_PREFIX): tensor for tensor in statistics}
     tensors = [
         replace(by_name.pop(tensor.name, tensor), name=tensor.name) for tensor in model.tensors
@@ -61,13 +75,16 @@ def _with_statistics(
 
 
 def _script_template(state: StateAt) -> Template:
-    """The template for a script's model without `--like`: enough if all tensors were trained."""
+    """An empty source of untrained tensors, for a script's model without `--like`.
+
+    Raises NotExportable if the model has such tensors.
+    """
     if untrained := state.opening.untrained:
         raise NotExportable(
             f"run {state.run} does not hold {untrained[0].name}, which its script did not train; "
             f"name the hub model or folder of {state.opening.model_name} with --like"
         )
-    return Template("the script's model", {}, dict)
+    return Template("the script's model", files={}, tensors=dict)
 
 
 def _adapter(
@@ -89,6 +106,7 @@ def _adapter(
         base = stored_template(state.model_files())
     elif like and CONFIG in like.files:
         base = like
+        # The exported config names this base: a local folder, or a hub model as name@revision.
         folder = Path(like.description).expanduser()
         name, _, revision = like.description.partition("@")
         if folder.is_dir():
@@ -96,6 +114,7 @@ def _adapter(
             revision = ""
         config |= {"base_model_name_or_path": name, "revision": revision or None}
     else:
+        # `like`, if given, is the adapter's saved folder, whose files go before those of its base.
         base = _named_base(config, state.run)
         base = replace(base, files={**base.files, **(like.files if like else {})})
     adapter = Adapter(config, base, trained)

@@ -11,7 +11,11 @@ Fields = dict[str, object]
 
 
 def state_as_json(rebuilt: StateAt) -> Fields:
-    """The fields of `replay state --json`; `snapshot` only if the fold began with one."""
+    """The run's state as `replay state --json` prints it.
+
+    `snapshot` is there only if the replay began at one. `fence` is the number of the leader's term,
+    and `vector_clock` has each learner's last merged step, by fragment.
+    """
     state = rebuilt.run_state
     learners = [state.learners[name] for name in sorted(state.learners)]
     return {
@@ -45,6 +49,7 @@ def _fragment(version: FragmentVersion) -> Fields:
 
 
 def _learner(learner: Learner) -> Fields:
+    """A learner for `--json`, with its applied versions and its tokens by outcome, by fragment."""
     return {
         "id": learner.id,
         "status": learner.status,
@@ -61,6 +66,7 @@ def _learner(learner: Learner) -> Fields:
 
 
 def _round(state: RunState, round_: Round) -> Fields:
+    """An unmerged round for `--json`, with the tape positions of the deltas that it has."""
     answers = [delta.position for delta in deltas_for_round(state, round_)]
     return {
         "round": round_.number,

@@ -24,7 +24,11 @@ CHUNK_ELEMENTS = 1 << 20
 def blob_errors_as_differs(
     position: int, key: str | None = None, prefix: str = ""
 ) -> Iterator[None]:
-    """Raises BlobGone for a missing blob and Differs for a corrupt one, for the event there."""
+    """Turns an error in reading a blob into a difference at the tape position that names it.
+
+    A missing blob raises BlobGone, and a corrupt one Differs. These carry the key, so it is taken
+    out of their text.
+    """
     try:
         yield
     except (BlobCorrupt, BlobMissing) as error:
@@ -72,7 +76,10 @@ def check_tensor_header(store: BlobStore, key: str, manifest: Manifest, position
 
 
 def check_layout(blob: TensorBlob, tensors: Sequence[LayoutTensor]) -> None:
-    """Raises BlobCorrupt unless a blob holds these tensors in order, apart from outer state."""
+    """Raises BlobCorrupt unless a blob holds exactly these tensors, in this order.
+
+    Further state of the outer optimizer, whose names have STATE_PREFIX, is ignored.
+    """
     layout_names = {tensor.name for tensor in tensors}
     names = (
         name for name in blob.names if name in layout_names or not name.startswith(STATE_PREFIX)

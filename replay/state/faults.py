@@ -14,9 +14,10 @@ from streams.events import RunOpened
 
 
 def faults_of(place: str, notify: Notify) -> RecordedFaults:
-    """The faults that a recorded run went through, read from its checked tape.
+    """Reads the failures that a recorded run went through, for `up --faults` to repeat.
 
-    The tape of a killed run, which has no seal, gets a note.
+    If the run's settings can be read, their planned end and learners are passed on. A tape file
+    that a killed run left unfinished is accepted, with a note.
     """
     source = find_source(place)
     records = iter(SinglePass(source, ignore_progress, notify))

@@ -46,19 +46,23 @@ class Moment:
         return self._lead_of(state) >= 0
 
     def _lead_of(self, state: RunState) -> int:
-        """Positions, merges or versions by which the state is ahead; negative if it is behind."""
+        """By how much a run's state is past this moment: 0 at it, and negative before it.
+
+        The unit is the one in which the moment is given: tape positions, merges or versions.
+        """
         if self.position is not None:
             return state.position - self.position
         if self.step is not None:
             return state.step - self.step
         if self.fragment is None or self.version is None or self.fragment >= len(state.fragments):
-            return -1  # no state reaches the end, or a fragment that the run lacks
+            return -1  # "the end" matches no state, and neither does an unknown fragment
         return state.fragments[self.fragment].version - self.version
 
     def find_in(self, reader: TapeReader, fragments: int) -> int:
-        """The position of this moment, or the tape's last position if it is not on the tape.
+        """The tape position of this moment; the tape's last position if it is not on it.
 
-        The binary search does not check the chain, so a forged tape may give a wrong position.
+        A merge or a version is found by binary search. That does not check the hash chain, so a
+        forged tape may give a wrong position.
         """
         last = reader.last
         if self.position is not None:

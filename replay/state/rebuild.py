@@ -71,9 +71,10 @@ def rebuild_state(
     note: Notify = ignore_note,
     from_start: bool = False,
 ) -> StateAt:
-    """The state at a moment; the caller closes it.
+    """Replays a run's tape up to a moment, and returns its state; the caller closes that.
 
-    Unusable snapshots are reported through `note`. Without a usable one, the whole tape is folded.
+    It starts at the nearest usable snapshot, unless `from_start`. Unusable ones are reported
+    through `note`.
     """
     with closing(source.open_reader()) as reader, ExitStack() as on_failure:
         first = next(reader.read_all() if from_start else reader.read(0), None)
@@ -96,10 +97,11 @@ def rebuild_state(
 def _fold_from_snapshot(
     reader: TapeReader, start: NearestSnapshot, moment: Moment, report_progress: ReportProgress
 ) -> tuple[RunState, FoldStart]:
-    """The state at the moment, or else the last one, folded from a snapshot before it.
+    """Replays from a snapshot to the moment; returns the state there, or else the last one.
 
-    Continues to the first merge after the moment, whose state digest confirms the state. The fold
-    includes the event that names the snapshot, so the chain links the two.
+    A snapshot could be forged, so the replay goes on until two things confirm it: the next merge,
+    which records a digest of the state, and the event that names the snapshot, which the hash chain
+    covers. The second result says how it was confirmed.
     """
     last = start.state
     agreed_at = 0
@@ -144,7 +146,7 @@ def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
 
 @contextmanager
 def read_run(source: TapeSource) -> Iterator[tuple[Opening, BlobStore, Iterator[Envelope]]]:
-    """A run's checked opening, its store, and all its records from the first on."""
+    """Opens a run, and yields its checked manifest, its store and an iterator of its records."""
     envelopes = source.envelopes()
     first = next(envelopes, None)
     opened = opening_event(first, source)
@@ -163,7 +165,7 @@ def opening_event(first: Envelope | None, source: TapeSource) -> RunOpened:
 
 
 def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
-    """The stored opening that RunOpened names, checked against its digest."""
+    """Reads the manifest with a run's settings and layout, which its first event names."""
     key = opening_key(opened.run, opened.opening)
     payload = read_small_blob(store, key, opened.opening, position=1)
     try:
@@ -202,10 +204,10 @@ def find_nearest_snapshot(
     moment: Moment,
     note: Notify,
 ) -> NearestSnapshot | None:
-    """The newest snapshot that the tape names up to a moment, or None.
+    """The newest usable snapshot of the run's state before a moment, or None.
 
-    An unusable snapshot is reported through `note`, unless retention deleted it, and the previous
-    one is tried.
+    One that cannot be read is reported through `note`, unless retention deleted it, and the
+    previous one is tried.
     """
     upto = moment.find_in(reader, opening.layout.fragments)
     for envelope in islice(reader.read_backwards(SnapshotStored.kind, upto), SNAPSHOTS_TRIED_MAX):
@@ -217,7 +219,7 @@ def find_nearest_snapshot(
             if newest_horizon(reader).has_blobs_at(envelope.position):
                 note(f"{UNUSABLE}: {error}")
             continue
-        if moment.has_passed(state):
+        if moment.has_passed(state):  # the search for the moment went wrong
             note("the merges on this tape are not in order; replaying from the first event")
             return None
         key = snapshot_key(opening.run.name, event.position, event.manifest)

@@ -96,6 +96,7 @@ class StateAt:
         source: TapeSource,
         begun: FoldStart,
     ) -> None:
+        """Wraps a replayed `state`; its tensors are read from `store` only when they are used."""
         self.begun = begun
         self._state = state
         self._store = store
@@ -103,8 +104,8 @@ class StateAt:
         self._versions = VersionReader(
             store, find_inputs=InputsFromTape(state.opening, source.envelopes)
         )
-        self._fragments: list[BlobReader] = []
-        self._has_outer_state = False
+        self._fragments: list[BlobReader] = []  # the blobs of each, once rebuilt
+        self._has_outer_state = False  # whether they include momentum and residual
 
     @property
     def run_state(self) -> RunState:
@@ -232,8 +233,9 @@ class StateAt:
     def running_statistics(self) -> tuple[int, dict[str, Array]]:
         """The stored running statistics (BatchNorm's, say) nearest to this merge, and their merge.
 
-        The values are flat. Of several, those with the lowest validation loss; for the final model,
-        the first.
+        The values are flat. Of several that are equally near, it takes those with the lowest
+        validation loss. Evaluations after the run's close do not count, so the final model gets the
+        first that were stored.
         """
         inherited = self._state.opening.buffers
         kept = KeptStates()
@@ -257,6 +259,7 @@ class StateAt:
             return self.step, {}
         key = key_of_buffers(self.run, nearest)
         arrays = read_tensors(self._store, key, nearest.manifest)
+        # The blob may also have arrays that are no part of the model.
         return nearest.step, {
             name: arrays[name] for name in arrays if not name.startswith(AVERAGE_PREFIX)
         }
@@ -271,7 +274,7 @@ class StateAt:
             )
         tensors = []
         for name, flat in arrays.items():
-            is_count = name.endswith("num_batches_tracked")
+            is_count = name.endswith("num_batches_tracked")  # stored as floats, like the rest
             array = flat.astype("int64").reshape(()) if is_count else flat
             tensors.append(LazyTensor(name, array.shape, partial(list, [array]), str(array.dtype)))
         return tensors
@@ -283,6 +286,7 @@ class StateAt:
         """
         state = self._state
         # Looking for statistics reads the whole tape, and the built-in trainer stores none.
+        # `speakers` are the senders of results, such as evaluations.
         has_evaluating_learner = bool(state.speakers.keys() & state.learners.keys())
         may_have_any = state.config.is_scripted or state.opening.buffers or has_evaluating_learner
         statistics = self.lazy_statistics(note) if may_have_any else []
@@ -328,7 +332,10 @@ class StateAt:
 
     @contextmanager
     def _explain_missing(self) -> Iterator[None]:
-        """Turns BlobMissing into an error that says whether retention deleted it or it was lost."""
+        """Turns BlobMissing into an error that says whether retention deleted it or it was lost.
+
+        For a loss, it also says which states of the model can no longer be rebuilt.
+        """
         try:
             yield
         except BlobMissing as error:

@@ -17,7 +17,7 @@ def write_weights(
     origin: Mapping[str, object],
     on_tensor: Callable[[], None] = lambda: None,
 ) -> None:
-    """Writes one file, with `origin` in its metadata. Raises OSError."""
+    """Writes a safetensors file piece by piece, with `origin` in its metadata. Raises OSError."""
     # The widest elements come first, which keeps every tensor aligned.
     tensors = sorted(tensors, key=_element_bytes, reverse=True)
     with path.open("wb") as file:

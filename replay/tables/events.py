@@ -57,7 +57,12 @@ class VectorClocks:
     _steps_by_learner: dict[str, Steps] = field(default_factory=dict)
 
     def add(self, envelope: Envelope) -> VectorClock:
-        """Takes in the next event, and returns what its sender had seen."""
+        """Returns the vector clock of the next event: the learners' steps that its sender knew.
+
+        A learner knew what was on the tape up to `event.seen`, what it knew before, and its own
+        step. The syncer knows the whole tape. `_steps_at[p]` has the steps that are known at
+        position p.
+        """
         assert envelope.position == len(self._steps_at), "clocks need every event, in order"
         event = envelope.event
         before = self._steps_at[-1]
@@ -110,7 +115,11 @@ class TableRow:
 def make_row(
     envelope: Envelope, step: int, offers: Offers, clock: VectorClock | None = None
 ) -> TableRow:
-    """The row of an event; `offers` are the earlier offers by position."""
+    """Builds an event's row of the table, with its text in the run's column or a learner's.
+
+    An event of the run that decides on deltas also gets their outcomes in their learners' columns.
+    `offers` are the earlier submitted deltas, by position.
+    """
     event = envelope.event
     text, level, learner = describe(event)
     if learner:
@@ -171,7 +180,8 @@ class TableBuilder:
             self._fragments.pop(event.round - OFFERS_MAX, None)
         elif isinstance(event, FragmentMerged):
             self.step = event.step
-        elif isinstance(event, LearnerJoined):  # the first sign of the merge that a fork begins at
+        elif isinstance(event, LearnerJoined):
+            # A fork does not start at merge 0. Each merge has added one to some version.
             self.step = max(self.step, sum(event.versions))
 
     def _fragment_of(self, event: Event) -> int | None:

@@ -38,7 +38,10 @@ class LiveTable:
         self._heading_names: tuple[str, ...] | None = None
 
     def print_event(self, envelope: Envelope) -> None:
-        """Prints one event, unless it precedes `first`."""
+        """Prints an event's row, after a new heading if a learner has been added as a column.
+
+        Events before the position `first` print nothing.
+        """
         event = envelope.event
         self.position = envelope.position
         if isinstance(event, RunClosed):
@@ -48,7 +51,7 @@ class LiveTable:
         for row in self._rows.rows([envelope]):
             self._names = tuple(sorted({*self._names, *row.cells}))
             if self._heading_names != self._names:
-                print(format_heading(self._names, False, ColumnWidths()))
+                print(format_heading(self._names, clocks=False, widths=ColumnWidths()))
                 self._heading_names = self._names
             print(format_row(row, self._names, ColumnWidths()), flush=True)
 

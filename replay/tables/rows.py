@@ -108,7 +108,7 @@ def _merged_rounds(rounds: RoundFold, envelopes: Iterable[Envelope]) -> Iterator
 
 
 def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
-    """One row per merge, by step."""
+    """Yields a table row for each merge: its timing, and its deltas counted by outcome."""
     for record in _merged_rounds(RoundFold(), envelopes):
         assert record.merged is not None
         merge = record.merged.event
@@ -137,7 +137,10 @@ def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
 
 
 def offer_rows(envelopes: Iterable[Envelope], norms_of: NormsOf | None) -> Iterator[OfferRow]:
-    """One row per admitted or refused offer, by the merge that ended its round."""
+    """Yields a table row for each submitted delta, once its round is merged or the tape ends.
+
+    `norms_of` gives the norms of a merge's deltas; without it, those columns are empty.
+    """
     rounds = RoundFold()
     for record in _merged_rounds(rounds, envelopes):
         assert record.merged is not None
@@ -149,7 +152,7 @@ def offer_rows(envelopes: Iterable[Envelope], norms_of: NormsOf | None) -> Itera
                 offer, merge.step, weights.get(offer.position), norms.get(offer.position)
             )
     for offer in rounds.remaining_offers():
-        yield _offer_row(offer, None, None, None)
+        yield _offer_row(offer, step=None, weight=None, norm=None)
 
 
 def _offer_row(
@@ -184,7 +187,7 @@ def _offer_row(
 
 
 def incarnation_rows(envelopes: Iterable[Envelope]) -> Iterator[IncarnationRow]:
-    """One row per incarnation of a learner, in the order of their joins."""
+    """Yields a table row for each start of a learner, with its deltas counted by outcome."""
     rounds = RoundFold()
     incarnations = IncarnationFold()
     outcomes: Counter[tuple[str, int, str]] = Counter()

@@ -119,8 +119,9 @@ class TraceTimeline:
     """Builds a trace: a round when it is merged, incarnations and leader terms at the end."""
 
     def __init__(self, first: int) -> None:
+        """Prepares a Perfetto trace of the tape from position `first` on."""
         self._first = first
-        self._begin = 0.0
+        self._begin = 0.0  # the time of that position
         self._now = 0.0
         self._rounds = RoundFold()
         self._incarnations = IncarnationFold()
@@ -144,7 +145,11 @@ class TraceTimeline:
                 yield from self._settled_offers(record)
 
     def finish(self) -> Iterator[TraceEntry]:
-        """Yields what is open at the end of the tape: rounds, offers, leaders and incarnations."""
+        """Yields the trace entries that wait for the tape's end.
+
+        These are unmerged rounds and deltas, the span of each leader and of each learner's process,
+        and the names of the tracks.
+        """
         self._now += GAP_MICROS / MICROS
         for record in self._rounds.unmerged_rounds():
             yield from self._round(record)
@@ -195,7 +200,11 @@ class TraceTimeline:
                 yield track.mark(text, now, {"position": envelope.position, "kind": event.kind})
 
     def _round(self, record: RoundRecord) -> Iterator[TraceEntry]:
-        """Draws a round that ends now, and within it the phases of each attempt."""
+        """Draws a round that ends now as a span, with its phases inside.
+
+        Each attempt waits for a quorum, then a grace period for more deltas, and then merges.
+        Another attempt follows if that merge is abandoned.
+        """
         if record.opened is None:
             return
         track = self._fragment(record)

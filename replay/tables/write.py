@@ -89,7 +89,11 @@ def writer_for(path: Path) -> Callable[[Path, type, Rows], int]:
 
 
 def write_csv(path: Path, row_class: type, rows: Rows) -> int:
-    """Writes RFC 4180 in UTF-8, one line per row, and returns the count. No cell is a formula."""
+    """Writes RFC 4180 CSV in UTF-8, and returns the number of rows.
+
+    The fields of `row_class` are the heading. Text is escaped so that no spreadsheet takes it for a
+    formula.
+    """
     count = 0
     with path.open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC)
@@ -136,11 +140,14 @@ def write_trace(tape: SinglePass, path: Path, first: int, last: int | None) -> i
     count = 0
     with (
         output_file(path, "trace") as temporary,
-        gzip.open(temporary, "wb", 3) if path.suffix == ".gz" else temporary.open("wb") as file,
+        gzip.open(temporary, "wb", compresslevel=3)
+        if path.suffix == ".gz"
+        else temporary.open("wb") as file,
     ):
         file.write(b'{"traceEvents":[\n')
         while line := list(islice(entries, ENTRIES_PER_LINE)):
             text = to_json(line, separators=(",", ":"), ensure_ascii=False)[1:-1]  # no brackets
+            # A viewer may paste this into a script element, so a `<` that could end it is escaped.
             file.write((b",\n" if count else b"") + SCRIPT_END.sub(r"\\u003c", text).encode())
             count += len(line)
         file.write(b"\n]}\n")

@@ -34,13 +34,15 @@ class DeletedCheckpoints:
     def accept(
         self, store: BlobStore, run: RunConfig, event: CheckpointStored, position: int
     ) -> bool:
-        """Whether retention explains that this checkpoint is missing; if so, it is counted.
+        """Whether a checkpoint is missing because retention deleted it; if so, it is counted.
 
-        The tape of a closed run decides alone. An open run may be ahead of the tape that was read.
+        Retention keeps each learner's last few. An open run may have stored more than the tape that
+        was read shows, so its store is asked too.
         """
         keep = run.retention.checkpoints_kept
         positions = self._positions.get(event.learner, [])
-        is_deleted = 0 < keep < len(positions) and position < positions[-keep]
+        has_too_many = keep > 0 and len(positions) > keep  # 0 keeps all
+        is_deleted = has_too_many and position < positions[-keep]
         if not is_deleted and not self._is_closed:
             is_deleted = is_superseded_in(store, run, event)
         if is_deleted:
@@ -59,7 +61,11 @@ def is_superseded_in(store: BlobStore, run: RunConfig, event: Event) -> bool:
 
 
 def may_be_replaced(store: BlobStore, run: RunConfig, event: VersionStored) -> bool:
-    """Whether retention may have deleted a stored version because a later one replaced it."""
+    """Whether retention may have deleted a stored version because a later one replaced it.
+
+    Every LASTING_EVERY-th stored version is kept for good, with the fragments taking turns. Any
+    other may be gone if the store has a later one; keys begin with the version's number.
+    """
     lasting_period = LASTING_EVERY * run.store_every_versions
     is_kept_for_good = (event.version + event.fragment) % lasting_period == 0
     if is_kept_for_good:

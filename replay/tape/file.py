@@ -83,13 +83,14 @@ class TapeFileScan:
     """
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
+        """Starts a pass over a tape file by reading its header."""
         self._file = file
         self._path = path
         self._hasher = blake3()
-        self._unhashed: list[bytes] = []
-        self._position = 0
+        self._unhashed: list[bytes] = []  # read, and waiting to be hashed in one go
+        self._position = 0  # of the last record read, whose digest follows
         self._digest = b""
-        self.offset = 0
+        self.offset = 0  # in the file, after the accepted bytes
         self.ending = "unread"
         self.header = self._read_header()
 
@@ -105,7 +106,11 @@ class TapeFileScan:
         return self._hasher
 
     def records(self) -> Iterator[Envelope]:
-        """Complete, chained records up to the seal or the end."""
+        """Yields the file's records, each checked to follow the previous one in the hash chain.
+
+        It then sets `ending`: "sealed" after the closing checksum (the seal), "open" without one,
+        or "torn" if the file ends within a record.
+        """
         read = self._file.read
         position = self._position + 1
         tip = self.chain.tip
@@ -115,7 +120,7 @@ class TapeFileScan:
                 self.ending = "torn" if prefix else "open"
                 return
             length = LENGTH.unpack(prefix)[0]
-            if length == 0:
+            if length == 0:  # no record is empty, so this starts the seal
                 self._read_seal(prefix)
                 return
             if length > ENVELOPE_BYTES_MAX:
@@ -145,7 +150,11 @@ class TapeFileScan:
             pass
 
     def _skip_sealed(self) -> bool:
-        """Moves to the seal, if there is one and it has the digest of all bytes before it."""
+        """Skips all records without decoding them, if the file's closing checksum is valid.
+
+        That seal is a zero length, the number of records, the last one's digest, and a hash of the
+        whole file. Returns False, and does not move, if there is no valid one.
+        """
         descriptor = self._file.fileno()
         hasher = self.hasher.copy()
         seal_at = os.fstat(descriptor).st_size - SEAL_BYTES
@@ -165,7 +174,11 @@ class TapeFileScan:
         return True
 
     def _skip_chained(self) -> None:
-        """Moves past each record whose digest the next one carries, without decoding either."""
+        """Skips the records that are known to be intact, without decoding them.
+
+        Each record has the digest of the previous one near its start, which confirms that one. The
+        last record has no successor, so it is left for `records` to check.
+        """
         prefix, payload = self._next_undecoded()
         if self.chain.tip not in payload[:PREVIOUS_ENDS_BYTES]:
             return
@@ -186,9 +199,13 @@ class TapeFileScan:
         return prefix, self._file.read(min(int.from_bytes(prefix), ENVELOPE_BYTES_MAX))
 
     def _read_seal(self, prefix: bytes) -> None:
-        """Checks the seal that begins with `prefix`, and sets `ending`. Raises TapeCorrupt."""
+        """Checks the file's closing checksum (the seal), whose first bytes are `prefix`.
+
+        Sets `ending` to "sealed", or to "torn" if it is incomplete. Raises TapeCorrupt if it is
+        wrong.
+        """
         last = self.chain.position
-        rest = self._file.read(SEAL_BYTES - len(prefix) + 1)
+        rest = self._file.read(SEAL_BYTES - len(prefix) + 1)  # one more shows extra bytes
         seal = prefix + rest
         if len(seal) < SEAL_BYTES or self._is_blank(seal):
             self.ending = "torn"

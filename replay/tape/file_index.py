@@ -22,7 +22,11 @@ LENGTH_BYTES = LENGTH.size
 
 
 def checked_offsets(file: BinaryIO, path: Path) -> Offsets:
-    """The offset of each record, then that of the seal. Raises what `read_tape_file` raises."""
+    """Finds where each record of a tape file starts, and then its closing checksum (seal).
+
+    Records are not decoded: the seal's hash covers all bytes. Raises what `read_tape_file` raises
+    if it does not match, or does not name the last record's digest.
+    """
     scan = TapeFileScan(file, path)
     seal_at = os.fstat(file.fileno()).st_size - SEAL_BYTES
     starts = _record_offsets(file, scan.offset, seal_at, scan.hasher)
@@ -46,7 +50,11 @@ def checked_offsets(file: BinaryIO, path: Path) -> Offsets:
 
 
 def _record_offsets(file: BinaryIO, begin: int, end: int, hasher: blake3) -> Offsets:
-    """Follows the length prefixes up to `end` and hashes the bytes. The caller validates them."""
+    """The file offset of each record from `begin` on, and last that of whatever follows.
+
+    Each record starts with its length, so this hops from one to the next. It reads the file in
+    large pieces up to `end`, and feeds them to `hasher`. The caller validates the result.
+    """
     found: list[Offsets] = []
     length_at = LENGTH.unpack_from
     data_offset = begin  # of `data` in the file

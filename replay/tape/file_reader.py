@@ -67,6 +67,7 @@ class TapeFileReader:
             data, base = self._block(start, stop)
             end = len(data)
             while (found_at := data.rfind(needle, 0, end)) >= 0:
+                # `_starts` has each record's offset, so this is the record around the match.
                 position = bisect_right(self._starts, base + found_at)
                 envelope = self._decoded(position, data, base)
                 if envelope.event.kind == kind:

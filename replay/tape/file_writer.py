@@ -32,6 +32,11 @@ class TapeFileWriter:
     """
 
     def __init__(self, file: BinaryIO, path: Path, scan: TapeFileScan) -> None:
+        """Continues a tape file after the last complete record that `scan` has read.
+
+        `torn_bytes` are those of an incomplete record after it. They, or the closing checksum
+        (seal), stay in the file until the first write.
+        """
         self.path = path
         self.header = scan.header
         self.chain: Chain = scan.chain

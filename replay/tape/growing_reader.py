@@ -30,9 +30,10 @@ class GrowingFileReader(TapeFileReader):
         self._starts = np.array([scan.offset], np.uint64)
 
     def refresh(self) -> None:
-        """Indexes the records that were appended since the last call, and checks a seal.
+        """Finds the records that were appended to the file since the last call.
 
-        Raises TapeCorrupt, and PlaceSilent if the file was deleted, replaced or shortened.
+        If the file now ends with its closing checksum (the seal), that is checked. Raises
+        TapeCorrupt, and PlaceSilent if the file was deleted, replaced or shortened.
         """
         descriptor = self._file.fileno()
         opened = os.fstat(descriptor)
@@ -69,7 +70,7 @@ class GrowingFileReader(TapeFileReader):
             if length > ENVELOPE_BYTES_MAX:
                 why = f"its length of {length} bytes is above the limit"
                 raise TapeCorrupt(self.last + len(ends) + 1, why)
-            if offset + length > last_prefix_at:
+            if offset + length > last_prefix_at:  # the record ends beyond this piece
                 break
             offset += LENGTH.size + length
             ends.append(offset)

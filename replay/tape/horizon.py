@@ -40,7 +40,10 @@ class BlobHorizon:
         return self.is_complete_at(position) or position in self.kept
 
     def beyond_horizon(self, run: str, what: str, states: str = "") -> BeyondHorizon:
-        """The error for a request that needs deleted blobs; `states` are the merges still kept."""
+        """Builds the error for a request that needs blobs which retention has deleted.
+
+        `what` names them, and `states` lists the merges that can still be restored, as text.
+        """
         kept = f"for a kept state with --merge ({states}), " if states else ""
         return BeyondHorizon(
             f"run {run}: {what} is no longer stored: blobs up to position {self.position} were "

@@ -44,6 +44,7 @@ class LiveReader:
     """
 
     def __init__(self, url: str, run: str) -> None:
+        """Connects to a run's server from a thread of its own, and reads the tape's extent."""
         with ExitStack() as stack:
             self._loop = LoopThread(CLIENT)
             stack.callback(self._loop.stop)
@@ -54,7 +55,9 @@ class LiveReader:
                     self._loop.call(connection.close())
 
             stack.callback(disconnect)
-            check_reader_key(url)  # not earlier: without a server, a tape file serves any key
+            # Checked only once a server answers. Without one, the caller reads the tape file, for
+            # which the key does not matter.
+            check_reader_key(url)
             self._tape: Tape = connection.tape(run)
             records = self._loop.call(self._tape.read(0, 1))
             if not records:

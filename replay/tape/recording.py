@@ -67,10 +67,11 @@ async def record_until_closed(
     output: RecordOutput,
     quiet_seconds: float = QUIET_SECONDS,
 ) -> Recording:
-    """Follows the tape into the file until the run is closed and quiet, or `stop` is set.
+    """Copies a live tape into a file as it grows, and ends the file with its checksum (seal).
 
-    Records are durable within SYNC_SECONDS. A kill loses at most that tail, which the next
-    recorder copies again.
+    It ends when `stop` is set, or when the run is closed and nothing has come for `quiet_seconds`.
+    Records are durable within SYNC_SECONDS. A kill loses at most those, and the next recorder
+    copies them again.
     """
     arrivals: asyncio.Queue[Envelope] = asyncio.Queue(QUEUE_MAX)
     if not await _wait_until_opened(tape, stop):
@@ -86,7 +87,7 @@ async def record_until_closed(
             batch = await _next_batch(arrivals, (reader, stopped), timeout_seconds)
             if batch:
                 await asyncio.to_thread(_append_durably, writer, batch)
-                output.progress(writer.chain.position, 0)
+                output.progress(writer.chain.position, 0)  # the total is unknown
                 if any(isinstance(record.event, RunClosed) for record in batch):
                     is_closed = True
                 await asyncio.wait((stopped,), timeout=SYNC_SECONDS)  # one fsync serves many

@@ -99,9 +99,9 @@ class TapeSource:
         return reader
 
     def as_far_as_recorded(self, notify: Notify) -> TapeSource:
-        """This source, made to accept the unsealed file of a killed run, with a note.
+        """This source, changed to accept a tape file that lacks its closing checksum (seal).
 
-        Raises for any other damage.
+        A killed run leaves such a file, and the user gets a note. Any other damage raises.
         """
         if self.path is None:
             return self
@@ -159,7 +159,11 @@ def open_tape(place: str | Path) -> Iterator[Envelope]:
 def find_source(
     place: str | Path, store: str | None = None, endpoint: str | None = None
 ) -> TapeSource:
-    """Resolves a place; `store` and `endpoint` override where its blobs are."""
+    """Finds the tape of the run that a user has named, and where its blobs may be.
+
+    `place` is an archive's or a server's URL, a run's folder or config, an invitation to a run, or
+    a tape file. `store` and `endpoint` override where the blobs are.
+    """
     text = str(place)
     if text.startswith(("file://", "s3://", "gs://", "az://")):
         return _from_archive_url(text, store, endpoint)
@@ -177,7 +181,7 @@ def find_source(
             raise PlaceUnknown(
                 f"{strip_credentials(text)} is neither a file nor a folder; name {SOURCE_KINDS}"
             )
-    if read_invitation(path) is not None:  # its machine has no tape file, and no store of its own
+    if read_invitation(path) is not None:  # a guest's machine has no tape file
         return find_live_run(path, store, endpoint)
     if path.suffix == ".toml":
         return _first_readable(find_live_run(path, store, endpoint), path)
@@ -187,7 +191,10 @@ def find_source(
 def find_live_run(
     place: str | Path, store: str | None = None, endpoint: str | None = None
 ) -> TapeSource:
-    """Like `find_source`, but accepts only a live run, and does not contact its server."""
+    """Finds a live run's address from its URL, folder or config, without contacting it.
+
+    Raises PlaceUnknown for anything else, such as a tape file.
+    """
     from decodiloco.connect.run_connection import resolve_run  # a tape file needs no config
 
     text = str(place)
@@ -228,7 +235,10 @@ def _file_in_folder(folder: Path) -> Path:
 
 
 def _first_readable(live: TapeSource, path: Path) -> TapeSource:
-    """The live server if it has this run, else the tape file beside the config, or the archive."""
+    """Chooses where to read the run whose config is at `path`, and notes why if not live.
+
+    The order is its server, the tape file beside the config, and the archive in its store.
+    """
     assert live.address is not None
     run = live.run
     stores = live.stores
@@ -242,15 +252,19 @@ def _first_readable(live: TapeSource, path: Path) -> TapeSource:
         )
     recorded_run = read_header(tape).run
     if recorded_run != run:
-        next(read_tape_file(tape), None)  # a changed header does not fit the first record
+        next(read_tape_file(tape), None)  # raises if the header is merely damaged
         raise PlaceUnknown(f"{tape} holds run {recorded_run}, but {path} describes run {run}")
-    if _path_kind(tape.with_name("summary.json")) == "file":  # it is not meant to have a server
+    if _path_kind(tape.with_name("summary.json")) == "file":  # written when a run ends
         why_not = "the run is finished"
     return TapeSource(run, path=tape, stores=stores, note=f"{why_not}; reading {tape}")
 
 
 def _from_store_archive(offline: TapeSource) -> TapeSource:
-    """Falls back to the archive in the run's store. Raises PlaceSilent if there is none."""
+    """Falls back to the copy of the tape in the run's store, for a run that is `offline`.
+
+    Raises PlaceSilent if there is none. Each message continues `offline.note`, which says why
+    neither the server nor a tape file is read.
+    """
     run = offline.run
     stores = offline.stores
     own_store = stores.configured
@@ -327,7 +341,10 @@ def _from_tape_file(path: Path, store: str | None, endpoint: str | None) -> Tape
 
 
 def _looks_like_tape(path: Path) -> bool:
-    """Whether the suffix or most magic bytes match: a damaged tape is reported as corrupt."""
+    """Whether a file is meant to be a tape: by its suffix, or by most of its magic bytes.
+
+    So one with a damaged start is reported as corrupt, and not as some other kind of file.
+    """
     if path.suffix == ".tape":
         return True
     try:
