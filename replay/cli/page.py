@@ -119,6 +119,7 @@ def report(
     from replay.tape.output_file import output_file
 
     runs = _finders(place, others, store, store_endpoint)
+    # Each run is a pair of its path, as it is shown, and its tape.
     (shown, source), *others_found = ((place, find()) for place, find in runs)
     arguments = shell_arguments(place, store, store_endpoint)
     print_note(source.note)

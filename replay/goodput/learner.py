@@ -225,7 +225,7 @@ class _LearnerSimulation:
     def _fail_slice(self, time: float) -> bool:
         """Fails a random slice of chips, and draws when it will return.
 
-        Returns False, and changes nothing, if the failure hits a slice that is down already.
+        Returns False if the failure hits a slice that is down already.
         """
         if not self.elastic:  # recovered slices can fail again while they wait for the others
             while self.return_times and self.return_times[0] <= time:
@@ -315,7 +315,10 @@ class ClusterOutcome:
 
 
 def summarize_learners(histories: Sequence[LearnerHistory], until_seconds: float) -> ClusterOutcome:
-    """Averages the histories. All learners have the same size and therefore the same weight."""
+    """Averages the learners' simulated time into the cluster's fractions of time by class.
+
+    All learners have the same number of chips, and therefore the same weight.
+    """
     total = until_seconds * len(histories)
     shares = {
         kind: sum(history.seconds[kind] for history in histories) / total for kind in TIME_CLASSES

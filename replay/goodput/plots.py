@@ -107,7 +107,7 @@ def _axes(left: float, metric: str) -> Iterator[str]:
 def _line(
     left: float, row: PaperRow, colour: str, simulated: Sequence[float], published: Sequence[int]
 ) -> Iterator[str]:
-    """The SVG of one row of table 1: a line for the simulation, rings for the paper."""
+    """Yields the SVG of one cluster size: a line of simulated values, rings for the paper's."""
     points = [(_x(left, chips), _y(value)) for chips, value in zip(CHIPS, simulated, strict=True)]
     path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
     dashes = "" if row.elastic else " stroke-dasharray='5 3'"

@@ -231,9 +231,11 @@ class RoundsSimulation:
         return overlap, max(answer, quorum + grace)
 
     def _awaited(self) -> list[RoundsLearner]:
-        """The learners that a window waits for, as the syncer's `awaited_learners` picks them.
+        """The learners whose deltas a round waits for, by the real syncer's `awaited_learners`.
 
-        It leaves out those with slow steps or connections, and those that missed a window.
+        It does not wait for one that missed an earlier round, whose steps are far slower than
+        usual, or whose uploads are both slower than the others' and too slow for the pace of the
+        rounds.
         """
         step_max = AWAITED_STEP_RATIO * self.step_seconds if self.sync.carry else math.inf
         present = [learner for learner in self.learners if not learner.is_absent]

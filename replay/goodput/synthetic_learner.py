@@ -235,7 +235,11 @@ class SyntheticLearner:
     # Background work.
 
     def _work_in_background(self) -> None:
-        """Starts pending transfers and sends the next message, unless paused."""
+        """Does what the learner's state machine asks for between steps, unless it is paused.
+
+        It starts uploads and downloads, uploads or deletes checkpoints that are on its disk, and
+        sends the next message.
+        """
         if self.is_dead or not self.state.incarnation or self._is_paused():
             return
         for command in background_commands(self.state):

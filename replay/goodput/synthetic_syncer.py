@@ -91,7 +91,10 @@ class SyntheticSyncer:
             self.receive(fault, self._context.config.regions[0])
 
     def declare_lost(self, learner: str, is_running: Callable[[int], bool]) -> None:
-        """Handles a heartbeat timeout, unless the learner's current incarnation is running."""
+        """Records a learner as lost after its heartbeats' time-out, unless it has restarted.
+
+        The state machine has a pending command for that as long as the learner counts as live.
+        """
         for command in pending_commands(self.state):
             if isinstance(command, DeclareLost) and command.learner == learner:
                 if not is_running(command.incarnation):

@@ -451,7 +451,11 @@ class Ledger:
                 self._add_points(offer.position, STRIKE_POINTS)
 
     def _join(self, event: LearnerJoined) -> None:
-        """Starts the record of a new incarnation, which keeps the learner's measured durations."""
+        """Records a learner's start. Of its earlier process, only the measured times are kept.
+
+        The start is identified by its tape position, `incarnation`. `adopted` and `anchors` are, by
+        fragment, the version that it holds and the step at which it applied that.
+        """
         before = self.learners.get(event.learner)
         self.learners[event.learner] = LearnerRecord(
             incarnation=self.position,

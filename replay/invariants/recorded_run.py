@@ -14,11 +14,11 @@ from replay.tape.source import TapeSource
 def check_recorded_run(
     source: TapeSource, report: ReportProgress, with_bytes: bool = True
 ) -> tuple[InvariantChecker, InvariantBroken | None]:
-    """Checks every invariant; returns the counts and the first that broke.
+    """Checks every invariant on a recorded run; returns the checker and the first failure.
 
-    `with_bytes` False leaves out the blobs, which a synthetic run does not have. Raises Corrupt
-    for a tape or an opening that cannot be read, and TransientError when tape or store are
-    unreachable.
+    Without `with_bytes` no blobs are read, since a synthetic run has none. A delta that was never
+    uploaded, or a version that a later one replaced, may be missing. Raises Corrupt for a tape or a
+    manifest that cannot be read, and TransientError if tape or store are unreachable.
     """
     horizon = horizon_of(source.envelopes())
     replaced = replaced_keys(source.run, source.envelopes())

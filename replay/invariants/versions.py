@@ -181,7 +181,11 @@ class PromisedStatesCanBeRebuilt(Invariant):
                     version -= 1
 
     def _blobs_for(self, version: Version) -> Sequence[Blob]:
-        """A version's stored blobs, or else those that lead to it from the version before."""
+        """The blobs needed to get a version: its own if it is stored whole.
+
+        Otherwise they are those that lead to it from the version before: its merge's deltas, and
+        its patch or, in a run without patches, its parameters.
+        """
         _, merge = self._merges[version]
         blobs = blobs_made_by(self._run, merge)
         if version in self._stored:

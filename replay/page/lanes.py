@@ -98,8 +98,9 @@ class Lanes:
             for excluded in event.left_out:
                 if offer := before.offers.get(excluded.position):
                     text = f"{offer.learner}: excluded from round {event.round}: {excluded.reason}"
-                    is_alarm = True
-                    self._mark(offer.learner, "refused", is_alarm, text, state.position)
+                    self._mark(
+                        offer.learner, "refused", is_alarm=True, text=text, position=state.position
+                    )
 
     def _follow_learner(self, name: str, state: RunState) -> None:
         """Begins or ends the bar that shows a learner as live in the timeline, by its status."""

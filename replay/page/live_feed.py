@@ -80,7 +80,8 @@ async def open_live_feed(source: TapeSource) -> AsyncIterator[LiveFeed]:
     """Connects to a live run. Raises ServerUnreachable, PermissionDenied or StreamMissing."""
     assert source.address is not None
     store = source.stores.requested or source.stores.configured
-    # Without `recorded_folder`, an outage does not advise `replay show`: the file is read anyway.
+    # With `recorded_folder`, the error of an outage would advise reading the tape file. The
+    # dashboard does that by itself.
     address = replace(source.address, store=store, recorded_folder=None)
     async with (
         open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader,

@@ -50,7 +50,7 @@ def recorded_status(view: RunView) -> StatusReport:
 
 
 def plain_moment(view: RunView, status: StatusReport) -> Plain:
-    """The part of a view's status that the dashboard shows, with the time and the state digest."""
+    """The run's status at one tape position, as the JSON values that the dashboard shows."""
     return {
         **{key: rounded(status[key]) for key in _STATUS_KEYS},
         "percent": None if status["progress"] is None else whole_percent(status["progress"]),

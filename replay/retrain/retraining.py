@@ -467,7 +467,7 @@ class _Retraining:
         self._model.apply(order, recomputed, chosen)
 
     def _evaluate(self, every_merges: int = 1) -> None:
-        """Records the merged model's loss if it is due, at most once per merge."""
+        """Records the merged model's validation loss if this is an `every_merges`-th merge."""
         merge = self._opening.step + self.result.merges_made
         losses = self.result.losses
         is_recorded = bool(losses) and losses[-1].step == merge

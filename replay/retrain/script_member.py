@@ -128,9 +128,10 @@ class RetrainedMember:
     report_result = conclude
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
-        """Writes the outcome, after a second try at a checkpoint that did not match.
+        """Handles the script's leaving its run: reports the outcome of the retraining.
 
-        A leaving learner makes its checkpoint only now, after further lines of the script.
+        A learner that leaves makes its checkpoint only now, after more of the script has run. So
+        one that did not match right after the step is recomputed first.
         """
         if self._learner.has_unmatched_checkpoint:
             self._learner.capture()

@@ -298,7 +298,10 @@ class StateAt:
         self._store.close()
 
     def _further_state(self) -> Iterator[LazyTensor]:
-        """The outer optimizer's state other than the momentum."""
+        """Yields the tensors that the outer optimizer keeps besides its momentum, read on demand.
+
+        They are in the momentum's blobs, under names with STATE_PREFIX.
+        """
         blobs = (self._open_blob(index, "momentum") for index in range(len(self.versions)))
         for blob in filter(None, blobs):
             for name in blob.names:

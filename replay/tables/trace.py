@@ -223,7 +223,7 @@ class TraceTimeline:
             yield track.span("abandoned merge" if abandoned else "merge", closed, begin, {})
 
     def _settled_offers(self, record: RoundRecord) -> Iterator[TraceEntry]:
-        """Draws a merged round's offers, with an arrow from each merged one to the merge."""
+        """Draws a merged round's submitted deltas, with an arrow from each merged one to it."""
         weights = record.weights()
         target = self._fragment(record)
         for offer in record.offers:

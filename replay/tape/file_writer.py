@@ -77,7 +77,7 @@ class TapeFileWriter:
             self._file.close()
 
     def _write(self, data: bytes) -> None:
-        """Appends bytes. The first call cuts off an earlier seal or a torn record."""
+        """Appends bytes. The first call cuts off an old closing checksum or a partial record."""
         with _errors_as_unwritable(self.path):
             if not self._is_at_end:
                 self._file.truncate(self._offset)

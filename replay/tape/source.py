@@ -391,7 +391,10 @@ class SinglePass:
     unsealed: bool = False
 
     def __iter__(self) -> Iterator[Envelope]:
-        """Yields the records, and reports progress. Sets `unsealed` if the file has no seal."""
+        """Yields the tape's records, and reports progress.
+
+        A file that lacks its closing checksum (the seal) ends with a note instead of an error.
+        """
         with closing(self.source.open_reader()) as reader:
             total = 0 if self.source.path else reader.last  # a file would be read twice for it
             try:

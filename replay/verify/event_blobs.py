@@ -116,7 +116,11 @@ class TapeSurvey:
             self.snapshots[event.position] = self.snapshots.get(event.position, 0) + 1
 
     def has_blobs_of(self, envelope: Envelope) -> bool:
-        """Whether retention keeps the blobs that this event has stored, apart from its report."""
+        """Whether retention keeps the blobs that this event has stored, apart from a report.
+
+        For deltas and versions the `inventory` knows exactly. For other blobs it is enough to
+        compare with the horizon, the position up to which blobs are deleted.
+        """
         has_fragment_blobs = isinstance(
             envelope.event, DeltaOffered | FragmentMerged | VersionStored
         )
@@ -341,7 +345,10 @@ def _check_snapshot(
 
 
 def _check_model(versions: VersionReader, state: RunState, event: RunClosed, position: int) -> int:
-    """Checks the final model against its recorded digest. Returns 0: others count its bytes."""
+    """Checks that the final model has the digest that the run's closing event records.
+
+    Returns 0 as the bytes checked, since the checks of the merges have counted them.
+    """
 
     def tensors() -> Iterator[tuple[str, Floats]]:
         for fragment in range(len(state.fragments)):

@@ -131,7 +131,9 @@ def _run_checks(
             result.token_accounts = ()
             result.closed = False
             first = pool.first_difference(error)
-            if isinstance(first, BlobGone):  # retention may have gone on since the first pass
+            # A live run may have deleted the blob since the survey. That is no difference, and
+            # `check_horizon` raises another error for it.
+            if isinstance(first, BlobGone):
                 horizon = horizon_of(source.envelopes())
                 if horizon != survey.horizon:
                     check_horizon(source.run, first, horizon)

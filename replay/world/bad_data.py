@@ -37,7 +37,10 @@ RawMessage = tuple[str, str, bytes]  # sender, kind and payload
 
 
 def poison_offer(how: str, run: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffered:
-    """Stores a corrupted copy of an offer's delta; returns the offer with the copy's manifest."""
+    """Corrupts a learner's submitted delta in the way `how`, as a faulty learner might.
+
+    It stores the corrupted copy, and returns the submission changed to name that copy.
+    """
     try:
         delta = read_tensors(store, key_of_offer(run, offer), offer.manifest)
     except Corrupt:  # another fault has damaged it already

@@ -125,6 +125,7 @@ def _play_seeds(
 ) -> Iterable[WorldOutcome]:
     """Plays the seeds, here or in a pool of processes, and yields the outcomes in their order."""
     if processes == 1 or len(seeds) == 1:
+        # A simulation is faster if garbage is collected rarely.
         thresholds = gc.get_threshold()
         gc.set_threshold(*GC_THRESHOLDS)
         try:
@@ -149,7 +150,10 @@ def tune_gc() -> None:
 def _failed_seed(
     outcome: WorldOutcome, faults: Sequence[str] | None, merges: int, folder: Path, may_shrink: bool
 ) -> FailedSeed:
-    """The report of a seed that failed; if `may_shrink`, with only the faults that it needs."""
+    """Builds the report of a seed that broke an invariant, with the faults to reproduce it.
+
+    If `may_shrink`, it first searches for fewer faults that break the same one, and saves that run.
+    """
     seed = outcome.seed
     broken = outcome.broken
     assert broken is not None

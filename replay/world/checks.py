@@ -125,8 +125,7 @@ class WorldChecks:
             fault = f"{envelope.writer} wrote over a record; {self.position} were acknowledged"
             AcknowledgedIsRecorded().require(False, fault, envelope.position)
         self.records.append(envelope)
-        # These need the ledger of the earlier records, so they precede `tape.check`, which adds to
-        # it.
+        # These need the ledger as it was before this record, which `tape.check` adds to it.
         self._residuals.check(self.tape.ledger, envelope)
         self._losses.check(self.tape.ledger, envelope)
         self._offers.check(self.tape.ledger, envelope)
@@ -192,7 +191,12 @@ class WorldChecks:
             self._started_early.add(process)
 
     def on_failure(self, process: Process, error: Exception) -> None:
-        """Checks the error with which a process exited. A bug, or a broken invariant, is raised."""
+        """Checks that a process has exited with an error that the simulation can explain.
+
+        An error that is no `Failure` is a bug, and is raised. A `Disagreement` means that the
+        process computed another state or model than the tape has, which breaks an invariant. Any
+        other must be of an expected kind and, unless it is a quarantine, follow a fault.
+        """
         name = process.machine.name
         what = f"{name} exits with {type(error).__name__}: {error}"
         if isinstance(error, InvariantBroken) or not isinstance(error, Failure):

@@ -45,7 +45,10 @@ class WorldClients:
         cluster.scheduler.call_later(1.0, self.run_evaluator, second + 1)
 
     def check_evaluations(self) -> None:
-        """Checks at the end of a run that the tape has each evaluation once, also the final one."""
+        """Checks at the end of a run that each evaluation which was sent is on the tape once.
+
+        They are compared by their message numbers, 1 to n.
+        """
         checks = self._cluster.checks
         recorded = self._recorded_evaluations()
         # A final evaluation that was never sent is missing too.

@@ -161,7 +161,10 @@ class WorldCluster:
             self.scheduler.call_later(0.0, self.checks.on_warning, name, event)
 
     def on_exit(self, process: Process, error: Exception | None) -> None:
-        """Checks an exit, and starts the machine's process again unless its work is done."""
+        """Checks why a process has exited, and schedules its restart unless its work is done.
+
+        `branches` counts the kinds of exits for the coverage report.
+        """
         machine = process.machine
         self.write_log(machine.name, f"exits: {error!r}" if error else "exits")
         if error is not None:
@@ -272,7 +275,7 @@ class WorldCluster:
             session.leave("preempted")
 
     def _on_send(self, process: Process, message: LearnerMessage) -> LearnerMessage:
-        """Notes a learner's offer, and returns it poisoned if a fault wants that."""
+        """Sees each message that a learner sends, and corrupts its delta if a fault asks for it."""
         if not isinstance(message, DeltaOffered):
             return message
         self.last_offers[process] = message

@@ -208,9 +208,8 @@ class ActiveFault:
         merges, it sends a change now and then; once the run is closing, it sends a last one.
         """
         state = self._cluster.checks.tape.state
-        sends_early = (
-            state.step >= self._cluster.scenario.merges and self._draws["near"].random() < 0.1
-        )
+        is_end_near = state.step >= self._cluster.scenario.merges
+        sends_early = is_end_near and self._draws["near"].random() < 0.1
         if state.closing is not None:
             self._cluster.branches["a change comes in the closing pass"] += 1
         if state.closing is not None or sends_early:
@@ -329,7 +328,10 @@ class ActiveFault:
     # Data.
 
     def _harm_disk(self, harm: Callable[[WorldDisk], None]) -> None:
-        """Harms a learner's disk. Half of the time it is killed too, and so restarts from it."""
+        """Applies `harm` to a random learner's disk, and half of the time kills the learner.
+
+        It then has to restart from that disk.
+        """
         cluster = self._cluster
         machine = self._machine("learner")
         cluster.write_log(machine.name, "has its disk harmed")

@@ -55,7 +55,11 @@ class WorldConnection:
     async def pull[T](
         self, stream: WorldStream[T], after: int, learner: str | None = None
     ) -> tuple[list[T], int]:
-        """Waits for items after an offset; returns those for this follower and the next offset."""
+        """Waits until a simulated stream has items after an offset, and the link is open.
+
+        Returns the items and the next offset. With `learner`, those meant for another learner are
+        left out. Raises if a fault has made the stream shorter than the offset.
+        """
         process = self.process
         network = self.network
         process.check_alive()

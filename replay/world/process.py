@@ -200,7 +200,10 @@ class VirtualThreads:
         self.block()
 
     def wait(self, future: Future[Any], seconds: float | None) -> bool:
-        """Blocks the calling thread until the future is done, or so long; whether it is done."""
+        """Blocks the calling greenlet until the future is done or `seconds` have passed.
+
+        Returns whether it is done. Whichever happens first wakes the greenlet, and only once.
+        """
         waiting = [getcurrent()]
 
         def wake_once() -> None:

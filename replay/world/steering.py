@@ -70,7 +70,10 @@ class SettingsFollowTheRound(Invariant):
         self._highest = 0
 
     def on_record(self, envelope: Envelope) -> None:
-        """Notes the changes of the learning rate, and the round of each merge."""
+        """Notes from which round each new learning rate applies, and each merge's round.
+
+        Rounds can be merged out of order, so it also notes the highest round merged by then.
+        """
         event = envelope.event
         match event:
             case SettingsChanged():

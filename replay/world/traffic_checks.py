@@ -130,9 +130,9 @@ class TrafficChecks:
             self._disk_use.require(False, self._needless_download, envelope.position)
 
     def check_totals(self, restarted: Collection[str]) -> None:
-        """Checks at the end of a run without faults that learners reported all their downloads.
+        """Checks after a run without faults that each learner reported exactly what it downloaded.
 
-        The `restarted` are left out, since they lost a count.
+        The `restarted` learners are left out, since a restart loses part of their count.
         """
         for envelope in self._records:
             event = envelope.event
@@ -291,7 +291,7 @@ class TrafficChecks:
             self._branches["a learner applies a patch"] += 1
 
     def on_disk_read(self, process: Process, key: str) -> None:
-        """Notes the checkpoint or the version from which a learner restarts."""
+        """Notes the checkpoint or the fragment's version that a learner loads from its disk."""
         known = self._incarnations[process]
         if blob_kind(key) == "checkpoint":
             known.checkpoint_read = "disk", key

@@ -206,9 +206,11 @@ class World:
             self._stored_fork = fork_world(self.cluster, plan)
 
     def _check_progress(self) -> None:
-        """Checks that once the faults have ended, the run makes progress in time.
+        """Checks that the run makes progress in time once the faults have ended.
 
-        Sent offers are recorded, each fragment gets two versions, and the run all its merges.
+        Either it closes, or else all of this happens: the deltas that were sent reach the tape,
+        each fragment gets two more versions, and the run has its planned number of merges.
+        `pass_seconds` is the usual time for one merge of every fragment.
         """
         scenario = self.scenario
         tape = self.checks.tape
@@ -262,7 +264,11 @@ class World:
         return self._run_until(is_done, slowed_seconds + seconds)
 
     def _run_until(self, is_done: Callable[[], bool], seconds: float) -> bool:
-        """Advances virtual time until `is_done`, for at most `seconds`. Returns whether it is."""
+        """Advances virtual time until `is_done`, for at most `seconds`; returns whether it is.
+
+        Every half second it checks the limit on real time, and forks the run if that is planned
+        now. Raises _Stopped at the virtual time up to which the caller wants the run.
+        """
         scheduler = self.cluster.scheduler
         deadline = scheduler.now + seconds
         while not is_done() and scheduler.now < deadline:
