@@ -114,10 +114,7 @@ def simulate(
         return
     wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
-    # The folder is created only for a failing seed, so check now that it could be.
-    nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
-    if not nearest.is_dir():
-        raise UsageError(f"--dir {folder}: a file is in the way; choose another folder")
+    _check_folder(folder)
     from replay.world import campaign
     from replay.world.case import draw_scenario
     from replay.world.world import World
@@ -147,6 +144,13 @@ def simulate(
         print_json(_as_json(result, seconds))
     if not result.ok:
         raise typer.Exit(1)
+
+
+def _check_folder(folder: Path) -> None:
+    """Raises UsageError if `--dir` could not be created, which is tried only once a seed fails."""
+    nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    if not nearest.is_dir():
+        raise UsageError(f"--dir {folder}: a file is in the way; choose another folder")
 
 
 def _injectable_faults(seed: int, wanted: tuple[str, ...], merges: int) -> tuple[str, ...]:

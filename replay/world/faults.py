@@ -143,12 +143,8 @@ class ActiveFault:
             "poison-delta": self._poison,
             "broken-model": self._break_model,
             "early-blow-up": self._blow_up,
-            "malformed": lambda: self._send(
-                bad_data.malformed_messages(self._draws, cluster.disks)
-            ),
-            "lying-words": lambda: self._send(
-                bad_data.false_messages(self._draws, cluster.opening)
-            ),
+            "malformed": self._send_malformed_messages,
+            "lying-words": self._send_false_messages,
             "old-log": lambda: self._roll_back_log(is_empty=False),
             "empty-log": lambda: self._roll_back_log(is_empty=True),
             "nats-disk-full": lambda: self._set(cluster.server, "is_full", True, False),
@@ -453,6 +449,12 @@ class ActiveFault:
             return float(np.max([np.abs(array).max() for array in arrays]))
 
         cluster.traps.append(blow_up)
+
+    def _send_malformed_messages(self) -> None:
+        self._send(bad_data.malformed_messages(self._draws, self._cluster.disks))
+
+    def _send_false_messages(self) -> None:
+        self._send(bad_data.false_messages(self._draws, self._cluster.opening))
 
     def _send(self, messages: Iterable[bad_data.RawMessage]) -> None:
         region = self._draws["region"].choice(self._cluster.opening.run.regions)
