@@ -137,8 +137,8 @@ def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) ->
 
 def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
     """The line that says what a job retrains."""
-    steps = f"steps {incarnation.joined.learner_step + 1} to {job.last_step}"
-    parts = [f"retraining {steps} of learner {incarnation.learner}"]
+    steps = f"its own steps {incarnation.joined.learner_step + 1} to {job.last_step}"
+    parts = [f"retraining learner {incarnation.learner}, {steps}"]
     last_offers = incarnation.boundaries[job.last_step].offers.values()
     if any(offer.work and offer.work.is_idle for offer in last_offers):
         parts.append("the last ones only waited for the run's end")

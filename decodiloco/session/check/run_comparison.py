@@ -29,6 +29,9 @@ def compare_with_run(
     If it `may_set_end`, it first gives the script's length to a run that has no end.
     """
     run = changed_settings(member.opened, member.view.changed)
+    # A new end applies at once, while other changes wait for the next merge.
+    end = run.end.model_copy(update={"tokens": member.view.end_tokens})
+    run = run.model_copy(update={"end": end})
     lacks_end = member.view.progress is None and length.tokens and not run.is_scripted
     if lacks_end and may_set_end and propose_end(config, length.tokens):
         run = run.model_copy(update={"end": EndConfig(tokens=length.tokens)})

@@ -65,7 +65,7 @@ def stepped_on_from_its_checkpoint(schedule, epoch, is_placed, begin=FollowedSch
 # Faults of release 0.4: what is replaced and by what, and the difference that must be found.
 PLANTED = {
     "own weights are saved": (ShownWeights, "keep", lambda self, _: self.hide(), "file"),
-    "an EMA lags": (AverageHorizon, "look", nothing, "average"),
+    "an EMA lags": (AverageHorizon, "correct", nothing, "average"),
     "a restart loses state": (RegisteredState, "set_extra_state", nothing, "average"),
     "each learner has its order": (LoaderPasses, "order", unseeded_order, "samples"),
     "a resume counts twice": (
