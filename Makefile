@@ -21,8 +21,8 @@ PINNED := $(shell cat .python-version)
 VERSION_OF = $(1) -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null
 IS_RECENT = $(1) -c 'import sys; sys.exit(sys.version_info < ($(subst .,$(COMMA) ,$(PINNED))))' 2>/dev/null
 COMMA := ,
-ifndef PYTHON
-PYTHON := $(shell \
+ifeq ($(PYTHON),)
+override PYTHON := $(shell \
   for python in python3 python$(PINNED) python $(BIN)/python; do \
     [ "$$($(call VERSION_OF,$$python))" = $(PINNED) ] && echo $$python && exit; \
   done; \
@@ -56,7 +56,7 @@ unexport PYTHONDONTWRITEBYTECODE
 setup: $(INSTALLED)
 
 # A .venv of this Python is used as it is. One of another Python, or without pip, is replaced if an
-# earlier `make` has left it.
+# earlier `make` has created it. PYTHON may be that venv's own, so its base makes the new one.
 $(VENV_MADE):
 	@$(call IS_RECENT,$(PYTHON)) || { \
 	  echo "Python $(PINNED) or newer is needed, but $(PYTHON) is $(or $(VERSION),not installed)."; \
@@ -64,10 +64,11 @@ $(VENV_MADE):
 	  echo "not on the PATH, add PYTHON=/path/to/python$(PINNED) to this command."; exit 2; }
 	@found=$$($(call VERSION_OF,$(BIN)/python)); \
 	if [ "$$found" = $(VERSION) ] && $(PIP) --version >/dev/null 2>&1; then :; \
-	elif [ ! -e $(VENV) ] || [ -e $(VENV)/.by-make ] || [ -e $(VENV)/.torch ]; then \
-	  rm -rf $(VENV) && mkdir $(VENV) && touch $(VENV)/.by-make && $(PYTHON) -m venv $(VENV); \
+	elif [ ! -e $(VENV) ] || [ -e $(VENV)/.by-make ]; then \
+	  base=$$($(PYTHON) -c 'import sys; print(sys._base_executable)') && \
+	  rm -rf $(VENV) && mkdir $(VENV) && touch $(VENV)/.by-make && "$$base" -m venv $(VENV); \
 	elif [ "$$found" = $(VERSION) ]; then $(BIN)/python -m ensurepip; \
-	else echo "$(VENV) is not of Python $(VERSION), and make did not create it. Move it away."; exit 2; \
+	else echo "$(VENV) is not of Python $(VERSION), and may be your own. Move it away."; exit 2; \
 	fi
 	@$(if $(PINS),:,echo "The pinned releases are for Python $(PINNED), so this installs the newest.")
 	@touch $@

@@ -14,7 +14,8 @@ PINNED = text_of(".python-version").strip()
 TOOLS = "sh", "cat", "cp", "mkdir", "rm", "touch", "uname"
 # Answers as this version of Python. Its venv is a copy of it, and its pip only keeps a log.
 PYTHON = """case "$*" in
-  -c*) exec {real} -I -S -c "import sys; sys.version_info = {version}; $2" ;;
+  -c*) exec {real} -I -S -c "import sys; sys.version_info = {version}
+sys._base_executable = '{path}'; $2" ;;
   "-m venv"*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python"; exit ${{VENV_STATUS:-0}} ;;
   *" --version") [ ! -e .venv/lacks-pip ] ;;
   *install*) echo "{version} $*" >>pip.log; exit ${{PIP_STATUS:-0}} ;;
@@ -33,7 +34,8 @@ def make(tmp_path):
     def run(pythons, **variables):
         for name, version in pythons.items():
             numbers = tuple(map(int, version.split(".")))
-            write_script(programs / name, PYTHON.format(real=sys.executable, version=numbers))
+            text = PYTHON.format(real=sys.executable, version=numbers, path=programs / name)
+            write_script(programs / name, text)
         environment = {"PATH": str(programs), **variables}
         command = shutil.which("make"), "setup"
         return subprocess.run(
