@@ -77,8 +77,9 @@ class Numbering(NamedTuple):
         even = period * self._round_steps
         if not period or (period + 1) * PERIOD < self.short_steps:
             return even
-        later = (number for number in ROUND_NUMBERS if even <= number <= self.steps - 2 * PERIOD)
-        return max((number for number in later if number % self._round_steps == 0), default=even)
+        least = even - self._round_steps + PERIOD  # the period before must have its steps
+        most = self.steps - 2 * PERIOD
+        return max((number for number in ROUND_NUMBERS if least <= number <= most), default=even)
 
     @property
     def _round_steps(self) -> int:

@@ -134,7 +134,10 @@ def test_last_lines_reach_only_this_machine():
     assert done.stderr.endswith(f"ConnectionRefusedError: {NO_NETWORK}\n")
 
 
-def test_a_rare_evaluation_is_reached_before_the_last_steps():
-    _, numbering = shorten(StatedLength(None, None, 1501), 1)
+@pytest.mark.parametrize(
+    "expected", [(0, 200, 400, 1000, 1501), (0, 200, 400, 500, 1000), (0, 20, 40, 50, 100)]
+)
+def test_a_rare_evaluation_is_reached_before_the_last_steps(expected):
+    _, numbering = shorten(StatedLength(None, None, expected[-1]), 1)
 
-    assert [numbering.step(short) for short in (0, 10, 20, 30, 40)] == [0, 200, 400, 1000, 1501]
+    assert tuple(map(numbering.step, (0, 10, 20, 30, 40))) == expected
