@@ -77,11 +77,6 @@ class HereConfig(ConfigTable):
         "`cuda:1`, or a list such as `cuda:2,cuda:3`. `auto`, which `init` and invitations set, "
         "takes GPUs if there are any.",
     )
-    deterministic: bool = Field(
-        False,
-        description="Makes torch use deterministic kernels, without which `replay retrain` proves "
-        "nothing on a GPU. They can be slower, and torch refuses an operation that has none.",
-    )
     parallel: Literal["ddp", "fsdp"] = Field(
         "ddp",
         description="How the built-in trainer uses several ranks: replicas (DDP) or shards "

@@ -419,6 +419,11 @@ class RunConfig(ConfigTable):
         description="On a part of a batch, lower the momentum, SGD's learning rate and AdamW's "
         "weight decay.",
     )
+    deterministic: bool = Field(
+        False,
+        description="All learners use deterministic kernels, without which `replay retrain` proves "
+        "nothing on a GPU. They can be slower, and torch refuses an operation that has none.",
+    )
     adapt_batch_norm: bool = Field(
         True,
         description="In a script, pool the statistics of BatchNorm layers with few values over "

@@ -198,6 +198,8 @@ def _admit_non_learner_message(
     if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
         return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")
     if isinstance(message, SettingsChanged):
+        if steering.is_late_correction(state, message):
+            return Ignored("the run has its end")  # that learner is warned when it joins
         try:
             return Admitted(steering.admitted_change(state, message))
         except UsageError as error:

@@ -53,6 +53,7 @@ STORED_TEXT_KEYS = (  # with model.from, their result was stored at run creation
     *TEXT_KEYS,
     *(f"training.{key}" for key in ("evaluate_tokens", "columns", "accept_omissions")),
 )
+SCRIPT_SENDER = "script"  # of the end that a learner proposes from its script's length
 RAMP_PREFIX = "training.ramp."
 USE_AN_EXPORT = "open a new run with the weights of `replay export`"
 USE_A_FORK = "continue in a fork: `decodiloco fork RUN --name NEW --set KEY=VALUE`"
@@ -79,6 +80,16 @@ def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChange
         _check_values(state, before, values)
     changed = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
     return message.model_copy(update={"round": state.next_round, "values": changed})
+
+
+def is_late_correction(state: RunState, message: SettingsChanged) -> bool:
+    """Whether a script asks to correct an estimated end that is no longer open to that.
+
+    Its message may have waited in the inbox behind an operator's, or behind an earlier learner's.
+    """
+    is_correction = message.speaker == SCRIPT_SENDER and state.config.script.has_estimated_end
+    is_end_set = any(key.startswith("end.") for key, _ in state.steered)
+    return is_correction and (is_end_set or bool(state.learners))
 
 
 def check_final_change(state: RunState, change: SettingsChanged) -> None:

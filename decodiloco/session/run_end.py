@@ -10,12 +10,11 @@ from decodiloco.connect.close import may_steer, random_incarnation
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
 from decodiloco.process.logs import get_logger
 from decodiloco.process.network_thread import run_blocking
+from decodiloco.protocol.steering import SCRIPT_SENDER
 from decodiloco.session.machine.length import SAME_LENGTH_FRACTION
 from streams.errors import Failure
 from streams.event_parts import ChangedSetting
 from streams.events import LearnerJoined, SettingsChanged
-
-SENDER = "script"
 
 
 def is_other_end(end: EndConfig, tokens: int) -> bool:
@@ -27,7 +26,7 @@ def propose_end(config: Config, tokens: int) -> bool:
     """Asks a run that was created by hand to end at `tokens`. False if this key may not."""
 
     async def propose() -> None:
-        async with connect_run(_address(config), SENDER) as connection:
+        async with connect_run(_address(config), SCRIPT_SENDER) as connection:
             await _send_end(connection, tokens)
 
     if not may_steer(config.here):
@@ -44,14 +43,14 @@ def correct_estimated_end(config: Config, tokens: int) -> None:
     """
 
     async def correct() -> None:
-        async with connect_run(_address(config), SENDER) as connection:
+        async with connect_run(_address(config), SCRIPT_SENDER) as connection:
             opening = connection.opening
             is_estimate = opening.run.script.has_estimated_end and opening.parent is None
             is_wrong = is_estimate and is_other_end(opening.run.end, tokens)
             if is_wrong and await _is_end_open(connection):
                 await _send_end(connection, tokens)
                 get_logger("learner").info(
-                    f"the run will end after this script's {tokens:,} {opening.run.work_unit}; "
+                    f"asking to end the run at this script's {tokens:,} {opening.run.work_unit}; "
                     f"the process that created it had estimated {opening.run.end.tokens:,}"
                 )
 
@@ -61,7 +60,7 @@ def correct_estimated_end(config: Config, tokens: int) -> None:
 
 
 async def _is_end_open(connection: RunConnection) -> bool:
-    """Whether no learner has joined the run, and nobody has set its end."""
+    """Whether the tape has no join and no change of the end, after which the syncer ignores us."""
     last = await connection.tape.last()
     async for envelope in read_events(connection.tape, last):
         match envelope.event:
@@ -75,7 +74,7 @@ async def _is_end_open(connection: RunConnection) -> bool:
 
 async def _send_end(connection: RunConnection, tokens: int) -> None:
     change = SettingsChanged(
-        speaker=SENDER,
+        speaker=SCRIPT_SENDER,
         round=0,
         values=(ChangedSetting(key="end.tokens", value=str(tokens)),),
         reason="the length of the script",

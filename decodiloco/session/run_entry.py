@@ -93,14 +93,17 @@ def join_member(
     launch = Launch.read()
     launch.wait_for_first_learner()
     launch.wait_while_held()
-    if config.here.deterministic:
-        use_deterministic_kernels()
     mark_kept(trained.module, trained.masters.values())
     if ranks is not None:
         host = REAL_HOST if places is None else places.host
-        return join_as_rank(config, learner, trained, Wire(ranks, host), places)
+        member = join_as_rank(config, learner, trained, Wire(ranks, host), places)
+        if member.opened.deterministic:
+            use_deterministic_kernels()
+        return member
 
     def open_tensors(opening: Opening) -> LearnerTensors:
+        if opening.run.deterministic:  # before the join, whose fingerprint records it
+            use_deterministic_kernels()
         tensors = LearnerTensors(opening, trained)
         trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
         return tensors

@@ -301,7 +301,7 @@ def retrain(
 
     If this machine has the recorded fingerprint (processor, versions, threads), all must match bit
     for bit, or the command reports the first difference and exits 1. On another machine, or for a
-    run on GPUs without `here.deterministic`, it only measures the distance to the stored deltas,
+    run on GPUs without `deterministic`, it only measures the distance to the stored deltas,
     which proves nothing, and exits 0.
 
     A blob that differs is replaced by the stored one so that the rest can still be compared. If

@@ -36,7 +36,7 @@ def verdict(result: RetrainResult) -> str:
     if result.has_varying_kernels:
         return (
             f"NOT A PROOF: the run's GPU kernels were not deterministic; {identical}. For a proof, "
-            "train with --set here.deterministic=true"
+            "train with --set deterministic=true"
         )
     scope = _format_scope(result)
     if not deltas.compared:
@@ -98,7 +98,7 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
     if result.is_script and result.first_failure is not None:
         yield "possible causes: another script, other arguments or other data; a checkpoint of its"
         yield "own that it loads (move that away); a generator without a seed; or kernels that are"
-        yield "not deterministic (train with --set here.deterministic=true)"
+        yield "not deterministic (train with --set deterministic=true)"
     elif may_be_other_text and not result.ok:
         yield "the tape has no digest of the training text; check that it is the right one (--data)"
     yield verdict(result)

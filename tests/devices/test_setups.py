@@ -301,13 +301,12 @@ def test_a_summed_loss_is_named_although_a_gpus_losses_come_late(on_devices):
 
 
 def record_kernels(device):
-    cluster = MemoryCluster()
-    with cluster.syncer():
-        for is_set in (False, True):
-            here = cluster.config.here.model_copy(update={"deterministic": is_set})
-            cluster.config = cluster.config.model_copy(update={"here": here})
+    recorded = []
+    for is_set in (False, True):
+        cluster = MemoryCluster(deterministic=is_set)
+        with cluster.syncer():
             join(cluster, small_model().to(device)).close()
-    recorded = [joined.fingerprint for joined in cluster.events_of(LearnerJoined)]
+        recorded += [joined.fingerprint for joined in cluster.events_of(LearnerJoined)]
     assert [had_varying_kernels(text) for text in recorded] == [True, False]
     assert f"gpus {torch.get_device_module(device).device_count()}" in recorded[0]
     assert torch.are_deterministic_algorithms_enabled()

@@ -36,9 +36,9 @@ def compare_with_run(
     if lacks_end and may_set_end and propose_end(config, length.tokens):
         run = run.model_copy(update={"end": EndConfig(tokens=length.tokens)})
     # After a restart, the rate may be a decayed one from a checkpoint.
-    _compare_end_and_rate(
-        run, length, 0 if member.view.is_restart else InnerRate(trained.optimizers).peak
-    )
+    rate = 0 if member.view.is_restart else InnerRate(trained.optimizers).peak
+    is_unchanged = run.end == member.opened.end and not config.here.fork_of
+    _compare_end_and_rate(run, length, rate, run.script.has_estimated_end and is_unchanged)
     what = None if config.here.fork_of else data_difference(length.data, run.script.data)
     if what:
         warn(f"this script has other data than run {run.name} began with ({what}); {SAME_DATA}")
@@ -76,8 +76,13 @@ def _is_sparse(module: nn.Module) -> bool:
     return is_table and bool(module.sparse and module.weight.requires_grad)
 
 
-def _compare_end_and_rate(run: RunConfig, length: ScriptLength, rate: float) -> None:
-    """Warns if the run's end or learning rate is not the script's. A `rate` of 0 is unknown."""
+def _compare_end_and_rate(
+    run: RunConfig, length: ScriptLength, rate: float, is_estimate: bool
+) -> None:
+    """Warns if the run's end or learning rate is not the script's. A `rate` of 0 is unknown.
+
+    The end `is_estimate` if nobody has chosen it but a process that only created the run.
+    """
     end = run.end
     tokens = length.tokens
     creator_rate = run.training.script_lr  # of the script that created the run
@@ -94,8 +99,9 @@ def _compare_end_and_rate(run: RunConfig, length: ScriptLength, rate: float) -> 
             f"this script would train {own}, but run {run.name} ends after {' or '.join(ends)}; "
             "the run's length applies, and the script's epochs and schedule are fitted to it"
         )
-        if run.script.has_estimated_end:
-            message += f". For this script's length: `decodiloco set RUN end.tokens={tokens}`"
+        if is_estimate:
+            message += ". To take this script's, run on the host: "
+            message += f"`decodiloco set RUN end.tokens={tokens}`"
         warn(message)
     if creator_rate and rate and not math.isclose(rate, creator_rate):
         warn(

@@ -42,7 +42,7 @@ def test_only_deterministic_kernels_give_a_proof(recorded, is_proof):
     text = verdict(RetrainResult("run", incarnations={3: row}))
 
     assert row.must_match == text.startswith("PROVED") == is_proof
-    assert ("here.deterministic=true" in text) != is_proof
+    assert ("deterministic=true" in text) != is_proof
 
 
 def test_only_recorded_gpus_and_kernels_are_compared():

@@ -150,3 +150,17 @@ def test_a_closing_run_and_one_of_older_rules_are_sent_to_a_fork():
 def test_only_settings_of_the_run_can_be_named(assignment):
     with pytest.raises(ConfigInvalid):
         parse_assignments([assignment])
+
+
+@pytest.mark.parametrize(
+    ("learners", "earlier", "tokens"),
+    [("", "", 1600), ("", "end.tokens=4000", 4000), ("a", "", 800)],
+)
+def test_a_script_corrects_an_estimated_end_only_before_anyone_else(learners, earlier, tokens):
+    driver = with_learners(learners, end={"tokens": 800}, script={"has_estimated_end": True})
+    if earlier:
+        driver.send(change(earlier))
+
+    driver.send(change("end.tokens=1600").model_copy(update={"speaker": "script"}))
+
+    assert driver.state.config.end.tokens == tokens
