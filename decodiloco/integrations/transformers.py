@@ -367,7 +367,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         Our counters or the run end it. The trainer's checkpoint may be ahead of where this learner
         resumes, so the trainer must not skip data or epochs by it.
         """
-        self._starting.close()  # `auto_find_batch_size` begins again after an error
+        # `auto_find_batch_size` begins again after an error, so undo that attempt's changes.
+        self._starting.close()
         self._driver.exits.close()
         self._override_until_first_epoch(args, "ignore_data_skip", True)
         self._script_epochs, *rest = plan(args, dataloader, *others)

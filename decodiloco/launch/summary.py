@@ -32,8 +32,9 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     # The best evaluation of all, and the best one whose model the store still has.
     best, best_kept = find_best(progress.view.comparable_evaluations(), progress.kept.has)
     faults = zip(progress.injected_faults, progress.fault_merges, strict=True)
+    # The event of a kill has the merge for which it was planned in `seed`.
     kills = [
-        {"target": fault.target, "step": fault.seed, "merge": merge}  # planned, and actual merge
+        {"target": fault.target, "step": fault.seed, "merge": merge}
         for fault, merge in faults
         if fault.hardship == "kill"
     ]

@@ -28,7 +28,10 @@ class LearnerTerminal:
     """
 
     def __init__(self, log: Path, size_from: int, margin: int) -> None:
-        """Opens a pseudo-terminal, and starts a process that copies its output to `log`."""
+        """Opens a pseudo-terminal, and starts a process that copies its output to `log`.
+
+        `size_from` is the file descriptor of the launcher's terminal, and `margin` is in columns.
+        """
         self._size_from = size_from
         self._margin = margin
         self._size = (0, 0)
@@ -39,6 +42,7 @@ class LearnerTerminal:
         modes[OUTPUT_MODES] &= ~termios.OPOST  # the log gets "\n", and not "\r\n"
         termios.tcsetattr(self.script_end, termios.TCSANOW, modes)
         self.resize()
+        # The relay loads no packages, and its own session keeps Ctrl-C from it.
         command = sys.executable, "-I", "-S", terminal_relay.__file__
         with log.open("ab") as file:
             self._relay = subprocess.Popen(

@@ -74,7 +74,9 @@ def estimate_outline(
     count = match_count(model or "")
     if model is not None and count is None:
         run = run.model_copy(update={"model": run.model.model_copy(update={"from": model})})
-    run = with_chosen_outer(with_preset(run) if count else with_recipe(run))
+    # `training.recipe` tunes the built-in model, so a count of parameters gets only the preset.
+    run = with_preset(run) if count else with_recipe(run)
+    run = with_chosen_outer(run)
     if count:
         digits, suffix = count.groups()
         parameters = float(digits) * COUNT_SUFFIXES[suffix]

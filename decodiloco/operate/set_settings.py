@@ -121,6 +121,7 @@ def checked_message(
             state.config, with_implied_values(state.config, values, merges=0, tokens=0)
         )
         texts = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
+        # The syncer fills in the round. This is message 1 (`said`) of a new sender (`life`).
         message = SettingsChanged(
             speaker=speaker, round=0, values=texts, reason=reason, life=random_incarnation(), said=1
         )

@@ -299,7 +299,7 @@ class _Retraining:
             state = fold(state, envelope)
             result.events = envelope.position
             if isinstance(envelope.event, FragmentMerged) and scope.evaluate_merges:
-                self._evaluate(scope.evaluate_merges)
+                self._evaluate(every_merges=scope.evaluate_merges)
             report_progress(envelope.position, last)
         self._evaluate()
 

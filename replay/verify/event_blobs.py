@@ -116,7 +116,7 @@ class TapeSurvey:
             self.snapshots[event.position] = self.snapshots.get(event.position, 0) + 1
 
     def has_blobs_of(self, envelope: Envelope) -> bool:
-        """Whether retention keeps the blobs that this event has stored, apart from a report.
+        """Whether retention keeps the blobs that this event has stored. Reports always stay.
 
         For deltas and versions the `inventory` knows exactly. For other blobs it is enough to
         compare with the horizon, the position up to which blobs are deleted.
