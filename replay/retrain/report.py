@@ -133,8 +133,8 @@ def result_as_json(result: RetrainResult, seconds: float) -> Mapping[str, object
         "fingerprint": {
             "same": not result.fingerprint_differences and not result.synthetic,
             "differs": list(result.fingerprint_differences),
-            "varying_kernels": result.has_varying_kernels,
         },
+        "varying_kernels": result.has_varying_kernels,
         "events": result.events,
         "learners": [
             _row_json(result.incarnations[position]) for position in sorted(result.incarnations)

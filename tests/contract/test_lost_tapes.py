@@ -201,7 +201,7 @@ def test_reading_from_the_start_detects_the_damage(run, nats_server, damage):
             await connection.tape(run).append((*tape[:3], *next_records(tape[:3])))
             link = await connection.link.live_link()
             for record in tape[4:]:  # bypasses append(), which checks the chain
-                await link.request(connection.tape(run)._messages([record])[0])
+                await link.request(connection.tape(run)._batch_messages([record])[0])
             with pytest.raises(ChainBroken, match=r"position 4: .* recreated or altered"):
                 async with aclosing(connection.tape(run).follow(0)) as follower:
                     await take(follower, END)
