@@ -461,7 +461,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         """The greater-is-better metric that decides the best model; empty if a loss does."""
         args = self._trainer.args
         if self._defaults and self._defaults["evaluates_reward"]:
-            return "eval_reward"  # the loss of a shared gradient is noise around zero
+            return "eval_reward"  # the loss of a policy gradient is noise around zero
         if not (args.metric_for_best_model and args.greater_is_better):
             return ""
         return f"eval_{args.metric_for_best_model.removeprefix('eval_')}"

@@ -93,7 +93,7 @@ class UserScript:
             self._scripts.main_lock = open_main_lock(run_id, folder, self._machine.display.note)
         if self._scripts.main_lock.take():
             # Learners of other launchers look in the lock's folder for the note that names the
-            # main learner's working folder.
+            # main learner's output folder (`decodiloco.main_folder`).
             with suppress(OSError):  # an earlier start has linked it
                 note = self._scripts.main_lock.folder / "logs" / FOLDER_NOTE
                 note.symlink_to(folder.resolve() / "logs" / FOLDER_NOTE)
