@@ -169,8 +169,10 @@ def _blob_bytes(event: Event, key: str | None) -> int | None:
     """The size of the blob `key`, if the event names it. A key ends with its blob's digest."""
     if key is None:
         return None
-    for name in ("parameters", "momentum", "report", "manifest", "opening"):
-        manifest = getattr(event, name, None)
+    names = "parameters", "momentum", "report", "patch", "residual", "manifest", "opening"
+    manifests = [getattr(event, name, None) for name in names]
+    manifests += getattr(event, "parts", ())  # of a checkpoint's further ranks
+    for manifest in manifests:
         if manifest is not None and key.endswith(manifest.digest.hex()[:16]):
             return int(manifest.bytes)
     return None

@@ -11,8 +11,10 @@ import pytest
 from decodiloco.errors import RulesUnknown, StoreUnreachable
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.syncer.stored_states import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
+from replay.verify.live_report import make_alarm
 from replay.verify.live_verifier import FollowOutput, LiveVerifier, parse_first
 from replay.verify.shadow_syncer import ShadowSyncer, start_shadow
 from streams.codec import make_envelope
@@ -20,6 +22,7 @@ from streams.envelope import Envelope
 from streams.errors import TransientError
 from streams.events import FragmentMerged, HorizonRaised, SnapshotStored, SyncerTookOver
 from streams.memory import MemoryTape
+from tests.support import builders
 from tests.support.forged_tapes import (
     blob_key,
     chained,
@@ -128,6 +131,25 @@ def test_a_snapshot_of_the_wrong_position_is_skipped(own_run):
 
     assert result.first == first.event.position + 1
     assert f"it is of position {first.event.position}" in notes[0]
+
+
+def test_an_alarm_has_the_size_of_each_blob_that_its_event_names():
+    patch = builders.manifest("patch", size_bytes=100, codec="q4")
+    residual = builders.manifest("residual", size_bytes=200, codec="bf16")
+    second_rank = builders.manifest("second rank", size_bytes=300, codec="raw")
+    events = (
+        builders.merged(patch=patch, residual=residual),
+        builders.checkpointed(parts=(second_rank,)),
+    )
+
+    sizes = {
+        manifest: make_alarm("trial", "it differs", builders.sealed(event), key, 0.0).bytes
+        for event in events
+        for key, manifest in blobs_named_by("trial", event)
+    }
+
+    assert {patch, residual, second_rank} < sizes.keys()
+    assert sizes == {manifest: manifest.bytes for manifest in sizes}
 
 
 def test_a_changed_fragment_is_named_with_its_blob(own_run):
