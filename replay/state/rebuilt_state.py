@@ -86,7 +86,8 @@ class FoldStart:
 class StateAt:
     """A run after one position: the syncer's state, and its tensors, rebuilt on first use.
 
-    `begun` is where the fold started. `source` is read again only when a blob is missing.
+    `begun` is where the fold started. `source` is read again for the running statistics, and when a
+    blob is missing.
     """
 
     def __init__(

@@ -37,7 +37,7 @@ SCRIPT_END = re.compile(r"<(?=/script|!--)", re.IGNORECASE)
 
 
 def write_table(tape: SinglePass, what: str, path: Path, with_norms: bool) -> int:
-    """Writes the table `what` as CSV or Parquet, by the path's suffix. Returns its rows."""
+    """Writes the table `what` as CSV or Parquet, by the path's suffix. Returns its row count."""
     write = writer_for(path)
     offers = _offers_with_norms(tape) if with_norms else rows.offer_rows(tape, None)
     tables: dict[str, tuple[type, Rows]] = {  # generators: only the chosen one reads the tape

@@ -116,10 +116,11 @@ class TapeSurvey:
             self.snapshots[event.position] = self.snapshots.get(event.position, 0) + 1
 
     def has_blobs_of(self, envelope: Envelope) -> bool:
-        """Whether retention keeps the blobs that this event has stored. Reports always stay.
+        """Whether retention keeps the blobs that this event has stored.
 
         For deltas and versions the `inventory` knows exactly. For other blobs it is enough to
-        compare with the horizon, the position up to which blobs are deleted.
+        compare with the horizon, the position up to which blobs are deleted. The report of a merge
+        that is stored as a patch stays in either case.
         """
         has_fragment_blobs = isinstance(
             envelope.event, DeltaOffered | FragmentMerged | VersionStored
