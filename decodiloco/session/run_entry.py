@@ -157,7 +157,8 @@ def join_script(
         launch.mark("finished")
         raise SystemExit(0)
     is_first_rank = ranks is None or not ranks.rank
-    if is_first_rank and places is None and not launch.learners:  # `up` has no separate opener
+    # Under `up`, the first learner creates the run, or else only guests join, who may not steer.
+    if is_first_rank and places is None and not launch.learners:
         correct_estimated_end(config, length.tokens)
     member = join_member(config, learner, trained, places, ranks, JournaledMembership)
     if is_launched:

@@ -178,7 +178,7 @@ def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Serv
     run = identity.run
     tape = tape_stream(identity.run)
     calls = [f"STREAM.INFO.{tape}"]
-    if identity.role == "learner":  # it reads only its own events, through prepared consumers
+    if identity.role == "learner":  # prepared consumers give it the run's events and its own
         for consumer in consumers_of(identity):
             calls += [
                 f"CONSUMER.INFO.{tape}.{consumer.name}",

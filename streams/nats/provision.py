@@ -62,7 +62,7 @@ async def provision_inboxes(connection: Connection, run: str, regions: Sequence[
 
 
 async def provision_consumers(connection: Connection, identity: Identity) -> None:
-    """Creates the JetStream consumers through which a learner reads its events, if missing.
+    """Creates the JetStream consumers through which a learner reads the tape, if missing.
 
     They belong to the tape, or to its mirror in the learner's region.
     """
