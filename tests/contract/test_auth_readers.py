@@ -200,10 +200,11 @@ def test_the_endpoint_is_all_that_an_address_lacks(command, finished, monkeypatc
     (line, result, _), secured = COMMANDS[name], finished.secured
     endpoint = secured.config.here.store_endpoint
     code, output = command(f"{line} --store-endpoint {endpoint}", "viewer", run_address(secured))
-    assert code == 0 and result in output
+    assert code == 0 and result in output, output
 
     monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
-    assert command(line, "viewer", run_address(secured))[0] == 0
+    code, output = command(line, "viewer", run_address(secured))
+    assert code == 0, output
 
 
 def run_address(secured: SecuredRun) -> str:

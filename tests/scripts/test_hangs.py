@@ -57,14 +57,15 @@ async def dashboard_problems():
 
 
 def test_status_and_the_dashboard_show_a_hang_and_the_runs_end_limits_the_wait():
-    script = *SHORT, "--hang", "step", "--hanging", "b", "--workers", 0
-    # The run may wait 30 s for b before it ends. Then the report must come from hang_seconds.
+    # a trains on until it is hurried. By then b is so far behind that the run ends without it.
+    script = *SCRIPT, "--epochs", 40, "--hang", "step", "--hanging", "b", "--workers", 0
     settings = "times.orphan_seconds_max=12", "times.lost_seconds=4", "here.hang_seconds=100"
     with Up(script, settings=settings).running() as up:
         up.wait_for(lambda: "[b] decodiloco warning: the script may hang" in up.output)
 
         report = json_output(decodiloco("status", "run", "--json"))
         shown = asyncio.run(asyncio.wait_for(dashboard_problems(), 60))
+        Path("hurry").touch()
 
         assert up.process.wait(120) == 0, up.output
     assert report["learners"][1]["state"] == "hung"
