@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 import secrets
 import ssl
@@ -247,25 +248,30 @@ class Link:
     ) -> Msg:
         """Publishes the messages in order; returns the reply to the last.
 
-        With `again_seconds` the last message is published again after each such period without a
-        reply, and the first reply counts. Raises NoAnswer without a reply in time, NoResponders,
-        and PermissionDenied for any of the messages.
+        With `again_seconds` they are published again after each such period without a reply, and
+        the first reply counts. A pause of this process then costs only one period of `seconds`.
+        Raises NoAnswer without a reply in time, NoResponders, and PermissionDenied for any of the
+        messages.
         """
         token = secrets.token_hex(16)  # random, so that others cannot forge a reply
         future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
         subjects = frozenset(message.subject.lower() for message in messages)
         self._pending_requests[token] = _PendingRequest(subjects, future)
         last = messages[-1]
+        attempts = math.ceil(seconds / again_seconds) if again_seconds else 1
         try:
-            async with asyncio.timeout(seconds):
-                for message in messages[:-1]:
-                    await self.publish(message)
-                while not future.done():
-                    await self.publish(last, f"{self._inbox}.{token}")
-                    await asyncio.wait({future}, timeout=again_seconds)
-                reply = future.result()
-        except TimeoutError:
-            raise NoAnswer(f"no reply on {last.subject} within {seconds:.0f} s") from None
+            for _ in range(attempts):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(seconds / attempts):
+                        for message in messages[:-1]:
+                            await self.publish(message)
+                        await self.publish(last, f"{self._inbox}.{token}")
+                        await asyncio.wait({future})
+                if future.done():
+                    break
+            else:
+                raise NoAnswer(f"no reply on {last.subject} within {seconds:.0f} s")
+            reply = future.result()
         finally:
             del self._pending_requests[token]
             if future.done() and not future.cancelled():

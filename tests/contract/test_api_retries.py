@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -33,6 +34,18 @@ async def test_an_idempotent_request_is_retried_until_it_gets_a_reply(nats_serve
         first, retry = await received.take(5), await received.take(5)
         assert (retry.data, retry.reply) == (b'{"seq": 1}', first.reply)
         await link.publish(Message(first.reply, b'{"answer": 7}'))
+        assert await request == {"answer": 7}
+
+
+async def test_a_pause_of_the_client_is_not_taken_for_a_silent_server(nats_server):
+    async with client_and_responder(nats_server.url) as (client, link, received):
+        asking = await client.link.live_link()
+        request = asyncio.create_task(asking.api_request(CALL, seconds=1, again_seconds=0.1))
+        first = await received.take(5)
+
+        time.sleep(1.1)  # noqa: ASYNC251 (as in a long garbage collection, or after Ctrl-Z)
+        await link.publish(Message(first.reply, b'{"answer": 7}'))
+
         assert await request == {"answer": 7}
 
 
