@@ -21,9 +21,8 @@ KEPT_MAX = 1700  # positions; more do not fit into one event
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,47}$")]
 Count = Annotated[int, Field(ge=0, le=2**53)]
-Integer = Annotated[
-    int, Field(ge=-(2**63), le=2**63 - 1)
-]  # signed, so that a false count is decoded and refused by name
+# Signed, so that a false count is decoded and refused by name.
+Integer = Annotated[int, Field(ge=-(2**63), le=2**63 - 1)]
 Duration = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]

@@ -47,9 +47,7 @@ class Clipping(Value):
 
     norm_clip: float | None
     history: tuple[float, ...] = ()
-    whole_delta_clips: tuple[
-        float, ...
-    ] = ()  # clips of whole deltas, used in place of the tensor's own
+    whole_delta_clips: tuple[float, ...] = ()  # used in place of the tensor's own
     median_min: float = 0.0  # a lower median counts as this
     stretches: tuple[float, ...] = ()  # for each delta, a factor on the limit
     votes: Votes = "equal"

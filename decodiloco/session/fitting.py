@@ -61,9 +61,8 @@ def allowed_batch(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> Scr
     """
     if run.divide == "steps":
         return ScriptBatch(limit="setting")
-    inner = [
-        getattr(optimizer, "optimizer", optimizer) for optimizer in trained.optimizers
-    ]  # of Accelerate
+    # Accelerate wraps each optimizer.
+    inner = [getattr(optimizer, "optimizer", optimizer) for optimizer in trained.optimizers]
     batch = batch._replace(has_warmup=run.outer.method == WARMUP_STEP)
     if run.scale_optimizer and run.merge.rule == "radial":
         batch = batch._replace(optimizer=_optimizer_kind(inner, batch.has_warmup))

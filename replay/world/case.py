@@ -249,9 +249,7 @@ def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
     delta = random.choice(("q4", "q4", "q2"))
     fragment = random.choice(("q4", "q4", "q2", "fp32"))
     codecs = CodecsConfig.model_validate({"delta": delta, "fragment": fragment})
-    if (
-        random.random() < 0.3
-    ):  # without error feedback, checkpoints are small enough to upload sooner
+    if random.random() < 0.3:  # without error feedback, checkpoints are small enough to go sooner
         codecs = codecs.model_copy(update={"feedback": False})
     # The default settings put checkpoints on the learners' disks instead of in the store.
     training = run.training if random.random() < 0.2 else TrainingConfig()

@@ -265,9 +265,7 @@ class WorldCluster:
                 was_idle = is_idle
                 loss = model.train_step(plan if is_idle else None) * process.machine.loss_factor
                 session.step(learner.tokens, loss, cursor=batch)
-                if not optimizer.state.get(
-                    first_parameter
-                ):  # the session has reset it after a bad delta
+                if not optimizer.state.get(first_parameter):  # it was reset after a bad delta
                     self.branches["a learner refreshes all to heal"] += 1
                 self.checks.traffic.on_stepped(process)
                 process.reach("stepped")

@@ -187,10 +187,8 @@ class TrafficChecks:
         for name, learner in self._ledger.opening.inherited.items():
             found = learner.on_disk if place == "disk" else learner.stored
             if found and (name == joined.learner) == is_own:
-                yield (
-                    place,
-                    checkpoint_key(self._run, name, 0, found.manifests[0]),
-                )  # a fork starts at step 0
+                # A fork starts at step 0.
+                yield place, checkpoint_key(self._run, name, 0, found.manifests[0])
 
     def on_stepped(self, process: Process) -> None:
         """Checks, once a learner has trained on, that its last checkpoint upload was in budget.

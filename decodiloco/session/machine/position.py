@@ -344,9 +344,8 @@ class Position(Value, kw_only=True):
         left = math.ceil((self.epoch_end - self.done) * self.own_fraction - 1e-6)
         if self.divides_steps and self.accumulation > 1:
             left += -(self.epoch_batches - self.pending + left) % self.accumulation
-        elif (
-            self.divides_steps and not is_read_in_background
-        ):  # it may accumulate without saying so
+        elif self.divides_steps and not is_read_in_background:
+            # It may accumulate without saying so.
             left += -left % self.last_batches
         return left - self.pending
 

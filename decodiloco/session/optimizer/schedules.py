@@ -74,9 +74,8 @@ class FollowedSchedule:
         self._scheduler = scheduler
         # A scheduler goes back only by loading a state: that at the join, or after the last move.
         self._built = self._last = self._save()
-        self._seen = (
-            self._count()
-        )  # its `step_count` when last read; any further step is the script's
+        # Its `step_count` when last read; any further step is the script's.
+        self._seen = self._count()
         self._calls: list[int] = []  # the batches before each of the script's first calls
         self._period = 0  # their median, once there are two
         self._rates = getattr(scheduler, "_last_lr", None)  # a new list after each call

@@ -193,9 +193,8 @@ class Evaluations:
         """Lets the script save the evaluated weights, and leaves after its last result."""
         if self._has_final_loss and not self._results.has_names:
             self._member.conclude()
-        if (
-            not self._policy.length.batches
-        ):  # no stated length: it cannot tell when training goes on
+        # Without a stated length, it cannot tell when training goes on.
+        if not self._policy.length.batches:
             self._weights.hide()
         elif is_shown:
             # The merged weights stay until training goes on, so that the script can save them.

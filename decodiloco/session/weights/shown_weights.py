@@ -36,9 +36,7 @@ class ShownWeights:
     """Swaps a model between own, merged and final weights. Every rank must make the same calls."""
 
     def __init__(self, trained: UserModel, member: Member) -> None:
-        self.file_locks = (
-            FileLocks()
-        )  # on the script's files, against this machine's other learners
+        self.file_locks = FileLocks()  # on the script's files, against this machine's learners
         self.is_evaluating = False  # from `show`, with its download, until training goes on
         self._trained = trained
         self._member = member
