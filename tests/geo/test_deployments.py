@@ -46,7 +46,8 @@ def kill_script(sites, site, learner, *alive):
     sites.until(is_steady, f"{learner} trains", *alive)
     Progress("the kill").pause(10)
     processes = [psutil.Process(pid) for pid in site.pids()]
-    [script] = [each for each in processes if each.environ().get("DECODILOCO_LEARNER") == learner]
+    own = [each for each in processes if each.environ().get("DECODILOCO_LEARNER") == learner]
+    [script] = [each for each in own if each.parent() not in own]  # not its resource tracker
     script.kill()
 
 
