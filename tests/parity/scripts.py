@@ -294,6 +294,7 @@ def pretrained():
             model(ids, labels=ids).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
+        DATA.mkdir(parents=True, exist_ok=True)
         save_file(model.state_dict(), path)
     return load_file(path)
 
