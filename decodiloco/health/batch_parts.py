@@ -50,7 +50,7 @@ def part_text(part: BatchPart) -> str:
     text = f"{batch}, and {100 * part.steps:.0f} % of the script's steps"
     if not part.divides_steps:
         return text + _norm_cost(part)
-    return f"{text}. Fewer steps can raise the loss by several percent. {_ADVICE[part.limit]}"
+    return f"{text}. Fewer steps can raise the loss by 10 % or more. {_ADVICE[part.limit]}"
 
 
 def _optimizer_changes(part: BatchPart) -> str:

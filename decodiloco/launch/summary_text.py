@@ -166,7 +166,7 @@ def _time_lines(summary: Mapping[str, Any]) -> list[str]:
         lines.append(
             f"a step on half the rows was hardly faster (timed on {ids}). With `--set divide=steps`"
             ", a new run takes whole batches and fewer steps: it ends sooner, but its loss can be "
-            "several percent higher"
+            "higher by 10 % or more"
         )
     return lines
 
