@@ -7,9 +7,19 @@ calls must be in the same file.
 
 from __future__ import annotations
 
-from numba import njit
+from numba import config, njit
+from numba.core.codegen import get_host_cpu_features
 
 JIT_OPTIONS = {"nogil": True, "error_model": "numpy", "fastmath": False}
+
+
+def compiles_for(feature: str) -> bool:
+    """Whether loops may use this feature of the CPU, by its name in LLVM.
+
+    numba keeps a cache for each set of features, so a kernel may depend on the answer.
+    """
+    features = get_host_cpu_features() if config.CPU_FEATURES is None else config.CPU_FEATURES
+    return f"+{feature}" in features.split(",")
 
 
 def compile_cached(signatures):

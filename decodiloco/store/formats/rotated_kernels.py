@@ -13,7 +13,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 
 from decodiloco.exact import BLOCK_ELEMENTS
-from decodiloco.process.jit import compile_cached
+from decodiloco.process.jit import compile_cached, compiles_for
 from decodiloco.store.formats.bf16 import BF16_NAN, BF16_NORMAL_MIN
 from decodiloco.store.formats.quantization import SCALE_BYTES
 from decodiloco.store.formats.rotated import (
@@ -34,7 +34,8 @@ _INT32 = ir.IntType(32)
 _FLOAT = ir.FloatType()
 _DOUBLE = ir.DoubleType()
 _SUMMED_BLOCKS = BLOCK_ELEMENTS // BLOCK
-_PIECE_LANES = 16  # of int16: a register of AVX2; and of int8: a table for a shuffle
+# So many int16 fill a register of AVX-512 or AVX2, and so many int8 are a table for one shuffle.
+_PIECE_LANES = 32 if compiles_for("avx512vbmi") else 16
 _PIECE_STARTS = range(0, BLOCK, _PIECE_LANES)
 _BYTES, _SHORTS, _FLOATS = (ir.VectorType(item, _PIECE_LANES) for item in (_INT8, _INT16, _FLOAT))
 
@@ -48,7 +49,7 @@ def _constant(item, values):
 
 
 class _BlockBuilder:
-    """Emits LLVM code for one block, which it handles in pieces: vectors of 16 lanes."""
+    """Emits LLVM code for one block, which it handles in pieces: vectors that fit a register."""
 
     def __init__(self, builder, quantizer):
         self.builder = builder
