@@ -68,5 +68,7 @@ def _train(config: Config) -> tuple[list[float], list[float]]:
         list(block(session))  # warms up
         for _ in range(BLOCK_PAIRS):
             with_session += block(session)
-            without += block(None)
+            first, *others = block(None)
+            with_session.append(first)  # it waits for a checkpoint that the last step has begun
+            without += others
     return with_session, without
