@@ -5,10 +5,12 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from decodiloco.launch.own_lines import last_lines_values, own_lines_notes
+from decodiloco.session.weights import siblings
 from tests.tidy.repository import ROOT
 
 SIBLING = {"DECODILOCO_ROLE": "sibling"}
@@ -64,3 +66,18 @@ def test_the_summary_says_how_to_skip_last_lines_only_if_they_are_long():
         "b repeated the script's lines after the training, for up to 4 s; to skip that, put them "
         "below `if decodiloco.is_main():`"
     ]
+
+
+def test_an_evaluation_of_the_final_model_is_not_among_the_last_lines(monkeypatch):
+    for name, value in (LAUNCHED | SIBLING).items():
+        monkeypatch.setenv(name, value)
+    clock = SimpleNamespace(monotonic=iter([100.0, 101.0, 161.0, 162.0]).__next__)
+    monkeypatch.setattr(siblings, "time", clock)
+    locks = siblings.FileLocks()
+
+    locks.take(siblings.LAST_LINES)
+    with locks.evaluating():
+        pass
+    locks.end(siblings.LAST_LINES)
+
+    assert "last_lines:2.0" in Path("learner.stage").read_text().split()

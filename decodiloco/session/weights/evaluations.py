@@ -112,7 +112,7 @@ class Evaluations:
         elif self._end and self._end.state is State.TRAINING:
             warn("the script has replaced the weights, so those are evaluated, but not recorded")
         try:
-            with self._running(is_recorded=not is_loaded):
+            with self._running(is_recorded=not is_loaded), self._weights.file_locks.evaluating():
                 yield self._report
         finally:
             self._after_evaluation(is_shown)

@@ -81,6 +81,16 @@ class FileLocks:
         finally:
             torch.set_num_threads(1)
 
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Leaves an evaluation out of the last lines' time: a loop's last one cannot be skipped."""
+        began_seconds = time.monotonic()
+        try:
+            yield
+        finally:
+            if self._last_lines_began_seconds is not None:
+                self._last_lines_began_seconds += time.monotonic() - began_seconds
+
     def take_after_evaluation(self) -> None:
         """Waits for the lock to save the evaluated weights, and watches what is saved in it."""
         self.take(AFTER_EVALUATION)
