@@ -32,6 +32,7 @@ from streams.times import (
 )
 
 FIRST_CONNECT_SECONDS = 2.0  # for the first link, with retries; then: server unreachable: exit 3
+REFUSALS_BEFORE_NOTICE = 8  # of our key, in about 3 s; a reload refuses a valid one only briefly
 
 
 class ReconnectingLink:
@@ -47,6 +48,7 @@ class ReconnectingLink:
         self._last_pong_seconds = float("-inf")
         self._reconnect_task: asyncio.Task[None] | None = None
         self._last_error = ""
+        self._key_refusals = 0  # since the last link
         self._closed = False
         # The server to try first. It is random, so that clients spread over a cluster.
         self._server_index = SystemRandom().randrange(len(self.endpoint.address.servers))
@@ -170,6 +172,7 @@ class ReconnectingLink:
 
     def _use_link(self, link: Link) -> None:
         self._link = link
+        self._key_refusals = 0
         self._last_pong_seconds = time.monotonic()
         if not link.ended.is_set():
             self._ready.set()
@@ -200,7 +203,11 @@ class ReconnectingLink:
                 return
 
     def _note_refusal(self, error: TransientError) -> None:
-        """Keeps the error, and tells a guest whose host has other keys: that is no outage."""
+        """Keeps the error, and says once that the server wants other keys: that is no outage."""
+        if isinstance(error, KeyRefused):
+            self._key_refusals += 1
+            if self._key_refusals == REFUSALS_BEFORE_NOTICE:
+                sys.stderr.write(f"{error}\n")
         is_foreign = isinstance(error, PermissionDenied) and not isinstance(error, KeyRefused)
         if is_foreign and self.endpoint.invitation and str(error) != self._last_error:
             sys.stderr.write(f"{error}. Stop this learner before you use a new invitation\n")

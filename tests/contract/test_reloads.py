@@ -1,11 +1,13 @@
 """A server that reloads its accounts, as for each `invite` and `revoke`, serves every valid key."""
 
 import asyncio
+import json
 
+from decodiloco.operate.keys import ACCOUNTS_FILE, make_keys
 from streams.nats.link import Message
 from streams.nats.server import reload_server
 from tests.contract.nats_faults import NatsProxy, port_of
-from tests.contract.ports import connected, flush
+from tests.contract.ports import connected, flush, until
 from tests.contract.secured_run import secured_run
 
 
@@ -38,6 +40,22 @@ async def test_a_key_is_accepted_after_reloads_in_its_handshake(tmp_path):
                 assert await connection.tape(secured.run).last() == 0
 
     assert proxy.answers == [b"-ERR 'Authorization Violation'\r\n"] * 2
+
+
+async def test_a_connected_process_says_that_its_key_was_revoked(tmp_path, capsys):
+    with secured_run(tmp_path) as secured:
+        async with secured.connect("learner-b"):
+            roster_file = secured.keys / "roster.json"
+            roster = json.loads(roster_file.read_text())
+            roster["keys"] = [key for key in roster["keys"] if key["id"] != "b"]
+            roster_file.write_text(json.dumps(roster))
+            make_keys(secured.config, secured.keys, [])
+            (secured.keys / ACCOUNTS_FILE).copy_into(secured.server.folder)
+
+            reload_server(secured.server.folder)
+
+            notice = f"does not know the key {secured.key('learner-b')}"
+            await until(lambda: notice in capsys.readouterr().err)
 
 
 async def test_a_request_that_nobody_got_is_repeated(nats_server):
