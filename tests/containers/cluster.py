@@ -132,7 +132,11 @@ class ComposeCluster:
             progress.pause(STATUS_POLL_SECONDS)
 
     def close(self) -> None:
-        """Asks the run to end."""
+        """Asks the run to end once all learners are back: a later one never reaches the tape."""
+        self.until(
+            lambda status: all(learner["state"] == "training" for learner in status["learners"]),
+            "all learners train",
+        )
         self.tool("close")
 
     def verified(self) -> dict[str, Any]:
