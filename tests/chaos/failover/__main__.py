@@ -1,6 +1,6 @@
 """Measures failover by killing and pausing real processes. Exits with 1 if a bound is missed.
 
-Takes about twelve minutes; `--only syncer --tries 3` runs a part. Use an idle machine: the first
+Takes up to twenty minutes; `--only syncer --tries 3` runs a part. Use an idle machine: the first
 line prints the load.
 """
 
