@@ -15,6 +15,9 @@ ip route add 10.96.0.0/24 dev cni0
 echo 1 >/proc/sys/net/ipv4/ip_forward
 
 for folder in /run /var/log /var/lib; do mount -t tmpfs tmpfs $folder; done
+# The images go to the disk: with torch's default build they take 11 GB here.
+mkdir /var/lib/containerd
+mount --bind "$IMAGE_FOLDER" /var/lib/containerd
 mkdir /run/sys
 mount -t sysfs sysfs /run/sys
 for folder in class/net devices/virtual/net; do mount --bind /run/sys/$folder /sys/$folder; done
@@ -66,6 +69,7 @@ systemReserved: {cpu: "$(($(getconf _NPROCESSORS_ONLN) - 1))"}
 failSwapOn: false
 oomScoreAdj: 0
 imageGCHighThresholdPercent: 100
+evictionHard: {imagefs.available: 1Gi}  # not 15 % of the disk of whoever runs this
 volumePluginDir: /var/lib/kubelet-plugins
 clusterDNS: [$address]
 clusterDomain: cluster.local

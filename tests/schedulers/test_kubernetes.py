@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -57,7 +58,14 @@ def images(tmp_path_factory):
 
 
 @pytest.fixture
-def node(images, tmp_path):
+def image_folder(tmp_path):
+    """Holds the node's images, which are too large to keep with the test's logs."""
+    with TemporaryDirectory(dir=tmp_path) as folder:
+        yield folder
+
+
+@pytest.fixture
+def node(images, image_folder, tmp_path):
     """A cluster with the images, and a namespace with a claim `data` of text."""
     names = {
         images["DECODILOCO_IMAGE"]: "library/decodiloco:local",
@@ -65,6 +73,7 @@ def node(images, tmp_path):
         STAND_INS["BASE_IMAGE"]: f"library/{variables()['BASE_IMAGE']}",
     }
     settings = {"KUBECONFIG": f"{tmp_path}/kubeconfig", "HOME": str(tmp_path), "PAUSE_IMAGE": PAUSE}
+    settings["IMAGE_FOLDER"] = image_folder
     with isolated_node("kubernetes_node.sh", tmp_path, settings) as node:
         ctr = ("ctr", "--namespace=k8s.io", "images")
         save = ["podman", "save", "--quiet", "--multi-image-archive", PAUSE, *names]
