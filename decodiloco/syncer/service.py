@@ -65,7 +65,8 @@ class Syncer:
         self._takeover_waits = Waits("syncer", backends.host)
         self._term: LeaderTerm | None = None  # while this syncer leads
         # When a learner last reported a slow transfer or its final evaluation.
-        self._transfer_heard_at = float("-inf")
+        self._progress_heard_at = float("-inf")
+        self._final_steps: dict[str, int] = {}  # of each learner, as heard since the run closed
         cache = VersionCache.of(config.here, disk_folder(config))
         threads = merge_threads(config.here)
         self._versions = VersionReader(backends.store, cache, threads, host=backends.host)
@@ -179,18 +180,23 @@ class Syncer:
     def _awaits_learners(self) -> bool:
         """Whether a closed run still waits for its live learners to leave.
 
-        It waits `orphan_seconds_max` after the last record, and after the last slow transfer: the
-        final model may take longer than that to download or to evaluate. A heartbeat alone does
-        not count, since a learner whose training loop hangs sends them for ever.
+        It waits `orphan_seconds_max` after the last record, slow transfer or step: the final model
+        may take longer than that to download, apply and evaluate. A heartbeat alone does not
+        count, since a learner whose training loop hangs sends them for ever.
         """
         times = self._config.run.times
         now_seconds = asyncio.get_running_loop().time()
         heard = self._liveness.recent_heartbeats(times.lost_seconds)
-        learners = self._follower.state.live_learners
-        heartbeats = (heard.get(f"learner/{learner.id}") for learner in learners)
-        if any(_is_finishing(heartbeat) for heartbeat in heartbeats if heartbeat):
-            self._transfer_heard_at = now_seconds
-        idle_seconds = min(self._follower.idle_seconds(), now_seconds - self._transfer_heard_at)
+        for learner in self._follower.state.live_learners:
+            heartbeat = heard.get(f"learner/{learner.id}")
+            if heartbeat is None:
+                continue
+            step = heartbeat.count("learner_step")
+            has_stepped = step != self._final_steps.get(learner.id, step)
+            self._final_steps[learner.id] = step
+            if _is_finishing(heartbeat, has_stepped):
+                self._progress_heard_at = now_seconds
+        idle_seconds = min(self._follower.idle_seconds(), now_seconds - self._progress_heard_at)
         return idle_seconds < times.orphan_seconds_max
 
     def _may_take_over(self) -> bool:
@@ -261,9 +267,15 @@ class Syncer:
         return self._diagnosis.annotate(heartbeat, state)
 
 
-def _is_finishing(heartbeat: Heartbeat) -> bool:
-    """Whether a learner reports a slow transfer, or waits for the final evaluation."""
-    return bool(heartbeat.text("slow")) or heartbeat.text("waiting") == FINAL_EVALUATION
+def _is_finishing(heartbeat: Heartbeat, has_stepped: bool) -> bool:
+    """Whether a learner of a closed run comes closer to its end.
+
+    One that waits for a server does not, although it keeps making steps.
+    """
+    waiting = heartbeat.text("waiting")
+    if heartbeat.text("slow") or waiting == FINAL_EVALUATION:
+        return True
+    return has_stepped and not waiting
 
 
 def fingerprint() -> str:

@@ -61,6 +61,11 @@ def test_a_run_goes_on_after_a_fault_with_lasting_effects(name):
     assert played(f"world: {name}").broken is None
 
 
+@pytest.mark.long
+def test_the_syncer_waits_for_a_learner_that_still_steps_towards_the_final_model():
+    assert played("world: a slow learner still steps after the end").broken is None
+
+
 def test_the_hard_runs_have_every_fault():
     scenarios = [stored(name) for name in HARD]
     assert {fault.kind for each in scenarios for fault in each.faults} == set(FAULT_KINDS)
