@@ -15,7 +15,7 @@ from tests.support.process_cluster import until
 pytestmark = pytest.mark.long
 
 LEAKING_TEST = """
-import signal, subprocess
+import subprocess, time
 from pathlib import Path
 from streams.nats.server import NatsServer
 
@@ -24,7 +24,8 @@ def test_leak():
     daemon = "sleep 300 >/dev/null & echo $!"
     orphan = subprocess.check_output(daemon, shell=True, env={}, start_new_session=True)
     print(server.pid, int(orphan), flush=True)
-    signal.pause()
+    while True:  # signal.pause() would miss a signal that arrives just before it blocks
+        time.sleep(0.1)
 """
 
 
