@@ -49,6 +49,8 @@ NO_COVERAGE = (
 # Their learners train until the test has seen enough.
 PACED_FOLDERS, PACED_STEP_SECONDS = ("chaos", "ranks"), 0.015
 LONG_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.long\b", re.MULTILINE)
+# Only against a hang. Beside the other workers' clusters, a test takes six times as long as alone.
+LONG_TEST_SECONDS_MAX = 900
 SLOWEST_FILES = 20
 MEMORY_FOLDER, MEMORY_BYTES_MIN = "/dev/shm", 10 * 2**30
 
@@ -209,6 +211,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.path.relative_to(config.rootpath / "tests").as_posix().startswith(NO_COVERAGE):
             item.add_marker(pytest.mark.no_cover)
+        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(LONG_TEST_SECONDS_MAX))
     if not hasattr(config, "workerinput"):  # the quick tests answer first
         items.sort(key=lambda item: folder_of(item) in SERVER_FOLDERS)
     elif config.getoption("--long"):  # short files last, so that the workers end together

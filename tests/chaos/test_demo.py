@@ -24,7 +24,7 @@ KILLED = ("--steps", "80", "--kill", "learner@4", "--kill", "syncer@40")
 CALM = ("--steps", "30", "--kill", "none")
 FRAGMENTS = 6
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 
 def merges_at_end(steps: int) -> range:

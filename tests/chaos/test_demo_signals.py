@@ -31,8 +31,6 @@ LAUNCHER = (  # makes stdin the controlling terminal, then runs `decodiloco`
 )
 COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
-pytestmark = pytest.mark.timeout(480)
-
 
 class DemoTerminal:
     """A terminal of 80 x 24 with a demo in it."""

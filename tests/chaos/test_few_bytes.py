@@ -24,7 +24,7 @@ from tests.support.cases import sampled
 from tests.support.ranks import run_ranks, started_ranks
 from tests.support.s3_server import S3Server
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
+pytestmark = pytest.mark.long
 
 
 def large_model(dtype, seed=0):

@@ -10,7 +10,7 @@ from tests.support.hosted_run import free_port
 from tests.support.progress import Progress
 from tests.support.tape_queries import select_events
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 def test_a_guest_joins_the_fork_of_its_run(tmp_path, monkeypatch):

@@ -19,7 +19,7 @@ from tests.support.progress import Progress
 from tests.support.tape_queries import select_events
 from tests.support.tiny_hf import numbered_texts, write_model
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 # As docs/reference/data.md states them.
 OPENING_BYTES, LEARNER_BYTES = 50e6, 15e6

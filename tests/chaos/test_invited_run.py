@@ -15,7 +15,7 @@ from tests.support.hosted_run import free_port
 from tests.support.progress import Progress
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
 

@@ -14,7 +14,7 @@ from tests.contract.test_s3_faults import unfinished_uploads
 from tests.support.process_cluster import tiny, until
 from tests.support.s3_server import S3Server
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
+pytestmark = pytest.mark.long
 
 PATIENT = tiny()["times"] | {"takeover_seconds": 4.0, "lost_seconds": 20.0}  # seven processes
 

@@ -27,7 +27,7 @@ from tests.support.nats_cluster import NatsCluster
 
 SYNC = "sync_interval: always"
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 
 class SingleServer:

@@ -17,7 +17,7 @@ from tests.support.s3_server import S3Server
 STEPS = 40
 KILLS = ("--kill", "learner@8", "--kill", "syncer@20")
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

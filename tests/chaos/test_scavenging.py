@@ -20,7 +20,7 @@ from tests.support.process_cluster import until
 LIMIT_SECONDS = 240.0
 TRIAL = TrialOptions(base=2, budget_seconds=70.0, nights=2, pace_seconds=0.5)
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 
 async def test_spot_learners_take_a_part_of_the_work_and_leave_as_preempted(tmp_path, monkeypatch):

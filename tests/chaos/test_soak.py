@@ -12,7 +12,6 @@ SEED = 2440  # begins with five faults, among them 403s, a full NATS disk and a 
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_a_cluster_loses_nothing_under_random_faults(tmp_path, full_size):
     folder = tmp_path / "soak"
     minutes = 2 if full_size else 0.9

@@ -21,7 +21,7 @@ from tests.support.hosted_run import allow_descriptors, free_port, silent_connec
 from tests.support.progress import Progress
 from tests.support.tape_queries import select_events
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 NOT_FOR_GUESTS = re.compile(r"NATS|nats|syncer|AWS|accounts|Traceback|waiting for learners")
 SCRIPT = "tests.support.endless_script"

@@ -11,7 +11,7 @@ import pytest
 from tests.containers.engine import podman_service
 from tests.tidy.repository import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 BACKENDS = "nats-container or s3-in-docker"
 

@@ -20,7 +20,7 @@ from tests.support.process_cluster import tiny
 from tests.support.s3_server import S3Server
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 
 def run(folder, program, *arguments, **variables):

@@ -22,7 +22,7 @@ from tests.chaos.cluster import processes_of, supervised_pids, watch
 from tests.support.forked import ForkedProcess, decodiloco, json_output, replay
 from tests.support.process_cluster import until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 SCRIPT = "--", sys.executable, "-m", "tests.scripts.repeatable", "loop"
 PACED = *SCRIPT, "--epochs", 12, "--row-seconds", 0.016

@@ -15,7 +15,7 @@ from tests.support.cases import sampled
 from tests.support.forked import decodiloco, json_output
 from tests.support.served_page import next_update, served
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 SHORT = *SCRIPT, "--epochs", 2
 

@@ -15,7 +15,7 @@ from tests.support import builders as b
 from tests.support.forged_tapes import write_tape
 from tests.support.forked import decodiloco, json_output, replay
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 SCRIPT = sys.executable, "-m", "tests.scripts.repeatable"
 STYLES = [

@@ -22,7 +22,7 @@ from tests.scripts.supervised import SCRIPT, Up, events_of, learner_logs
 from tests.support.cases import sampled
 from tests.support.forked import decodiloco
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(autouse=True)
